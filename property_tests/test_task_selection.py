@@ -17,11 +17,12 @@ CONDITIONS = [
 ]  # fmt: skip
 batches = st.lists(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1)), max_size=6), max_size=4)
 filters = st.lists(st.tuples(st.sampled_from(CONDITIONS), st.sampled_from(["=", "!="])), max_size=3)
+searches = st.lists(st.sampled_from(["f2", "a.m", "finished", "01", "002", "8", "nothing"]), max_size=2).map(tuple)
 
 
-@given(batches, filters, st.integers(0, 12), st.sampled_from(["", "01", "0002"]))
-def test_selection_equals_filtering_every_row(batches, filters, limit, prefix):
-    store = TaskStore(100, ())
+@given(batches, filters, st.integers(0, 12), st.sampled_from(["", "01", "0002"]), searches, st.booleans())
+def test_selection_equals_filtering_every_row(batches, filters, limit, prefix, search, oldest_first):
+    store = TaskStore(100)
     rows = []
     for number, batch in enumerate(batches):
         count = len(batch)
@@ -31,8 +32,15 @@ def test_selection_equals_filtering_every_row(batches, filters, limit, prefix):
             [1.0] * count, [2.0] * count, [5] * count,
         )  # fmt: skip
         rows += map(finished.row, range(count))
-        report = TaskReport("job", [], count, msgspec.msgpack.encode(finished), [], 0, 0, [], [], {})
-        store.on_report(b"owner", report)
-    query = TaskQuery(parse_filters([(key, sign, value) for (key, value), sign in filters], TASK_KEYS), limit, prefix)
-    expected = [row for row in reversed(rows) if query.admits(row)]
-    assert store.select(query) == (expected[:limit], len(expected))
+        report = TaskReport([], count, msgspec.msgpack.encode(finished), [], 0, 0, 0, [], [], {})
+        store.on_report("job", b"owner", report, 2.0)
+    parsed = parse_filters([(key, sign, value) for (key, value), sign in filters], TASK_KEYS)
+    expected = [
+        row
+        for row in (rows if oldest_first else reversed(rows))
+        if row.task_id.startswith(prefix)
+        and all(each.admits(getattr(row, each.key)) for each in parsed)
+        and all(word in f"{row.task_id} {row.name} {row.state} {row.worker_pid or ''}".lower() for word in search)
+    ]
+    query = TaskQuery(parsed, limit, prefix, search, oldest_first=oldest_first)
+    assert store.rows().select(query) == (expected[:limit], len(expected))

@@ -298,15 +298,17 @@ class ActorClass(Makes[T, P]):
         options = self._ftray_options
         name = self.__wrapped__.__name__
         pending_max = options.get("max_pending_calls")
+        groups = options.get("concurrency_groups") or {}
         return HandleFacts(
             class_name=name,
             methods=known.methods,
             max_task_retries=actor_facts.restart_limit(options, "max_task_retries"),
             max_pending_calls=-1 if pending_max is None else pending_max,
-            groups=tuple(options.get("concurrency_groups") or ()),
+            groups=tuple(groups),
             out_of_order=actor_facts.out_of_order(options, known.asynchronous, name),
             durable=bool(options.get("durable")),
             is_internal=hasattr(self.__wrapped__, "__ftray_internal__"),
+            concurrency=actor_facts.max_concurrency(options, known.asynchronous) + sum(groups.values()),
         )
 
     def _ftray_redefine(self, cls: type) -> None:
@@ -337,7 +339,6 @@ class ActorClass(Makes[T, P]):
         self, core: Core, actor_id: bytes, info: FunctionInfo, packed: bytes, facts: HandleFacts, asynchronous: bool
     ) -> tuple[ActorCreation, RegisterActor]:
         options = self._ftray_options
-        concurrency = options.get("max_concurrency")
         detached = _is_detached(core, options)
         max_restarts = actor_facts.restart_limit(options, "max_restarts")
         name = options.get("name") or ""
@@ -356,7 +357,7 @@ class ActorClass(Makes[T, P]):
             args=packed,
             deps=(),
             inline=(),
-            max_concurrency=(1000 if asynchronous else 1) if concurrency is None else concurrency,
+            max_concurrency=actor_facts.max_concurrency(options, asynchronous),
             max_task_retries=facts.max_task_retries,
             asynchronous=(options.get("event_loop") or "asyncio") if asynchronous else "",
             owner=core.runtime.worker_id,

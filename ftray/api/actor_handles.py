@@ -112,6 +112,7 @@ class ActorHandle(Of[T_co]):
         with core.runtime.lock:
             self._ftray_calls: ActorCalls = core.actors.watch(task_id_of(ref._id), facts.class_name)
             self._ftray_calls.out_of_order = facts.out_of_order
+            self._ftray_calls.concurrency = facts.concurrency
             self._ftray_calls.pending_max = facts.max_pending_calls
             if facts.durable:
                 core.actors.mark_durable(self._ftray_calls)

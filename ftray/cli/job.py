@@ -34,7 +34,7 @@ from ftray.cli.options import (
     session_root_option,
 )
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
-from ftray.cli.tables import date_time
+from ftray.cli.tables import date_time, show_caveats
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.submissions import GRACE_S_MAX
 
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from ftray.job_submission import JobDetails, JobSubmissionClient
 
 POLL_S = 0.1
+STAGES_SHOWN = 20
 STOP_WAIT_S = 120.0
 BAR_CHARS_MAX = 10_000
 ENV_FILE_BYTES_MAX = 1 << 20
@@ -124,6 +125,26 @@ def _show_status(job: Answer) -> None:
         from ftray.gcs.history.costs import describe_cost
 
         click.echo(f"Cost: {describe_cost(job['cost'])}")
+
+
+def _show_story(job: Answer) -> None:
+    from ftray.base.wire.stages import describe_stage
+
+    _show_status(job)
+    tasks = job["tasks"]
+    stages = sorted(tasks["summary"].values(), key=lambda each: (not each["unfinished"], -(each["wall_time_s"] or 0)))
+    if stages:
+        click.echo("Progress:")
+    for stage in stages[:STAGES_SHOWN]:
+        click.echo(f"  {visible(describe_stage(stage))}")
+    if len(stages) > STAGES_SHOWN:
+        click.echo(f"  and {len(stages) - STAGES_SHOWN:,} more functions: see `ftray summary tasks --job ID`")
+    if task := tasks["cause"] or tasks["first_failure"]:
+        label = "The error came from" if tasks["cause"] else "The first task to fail was"
+        click.echo(f"{label} {visible(task['name'])}: see `ftray get task {task['task_id']}`")
+    for gap in tasks["gaps"]:
+        click.echo(gap)
+    show_caveats(tasks | {"note": ""})
 
 
 def _show_submitted(job: Answer) -> None:
@@ -320,12 +341,13 @@ def submit(
 # --- the other commands -----------------------------------------------------------------------------------------------
 
 
-@_job_command("status", _show_status)
+@_job_command("status", _show_story)
 @click.argument("job_id")
 def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
-    """Show a job's status."""
+    """Show a job's status, the progress of each of its functions, and the task that has made it fail."""
     with open_jobs(connect) as jobs:
-        return last_known(jobs, job_id).model_dump()
+        job = last_known(jobs, job_id)
+        return job.model_dump() | {"tasks": jobs.story(job.submission_id or job_id)}
 
 
 @_job_command("logs", lambda answer: None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 
@@ -39,6 +40,10 @@ class _AtDashboard:
             x: reply[x] for x in ("total", "silent", "unanswered", "note") if x in reply
         }
 
+    def story(self, job_id: str) -> dict[str, Any]:
+        story: dict[str, Any] = self._client.transport.json("GET", f"/api/job_tasks/{quote(job_id, safe='')}")
+        return story
+
 
 class _AtHeads:
     def __init__(self, connection: ClusterConnection) -> None:
@@ -53,6 +58,11 @@ class _AtHeads:
         from ftray.operations.admin.state import ClusterState
 
         return ClusterState(self._connection).list("jobs", (), LIMIT_MAX)
+
+    def story(self, job_id: str) -> dict[str, Any]:
+        from ftray.operations.admin.job_story import read_story
+
+        return read_story(self._connection, job_id)
 
     def get_job_info(self, job_id: str) -> JobDetails:
         import msgspec

@@ -72,6 +72,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 RETIRED_TOKEN = "FTRAY_TOKEN was retired, so this head uses the token in its directory: see `ftray token show`"
+FLUSH_TIMEOUT_MS = 1_000.0
 TIDY_PERIOD_MS = 1_000
 DISK_CHECK_MS = 5_000
 CERTIFICATE_CHECK_MS = 3_600_000
@@ -221,6 +222,7 @@ class Node:
             token=token,
             gpus=gpus,
             address=address,
+            records_dir=spec.gcs_dir or f"{session_dir}/logs",
             tls_dir=self._tls_dir,
             job_files_root=self.storage.job_files_root,
             accelerators=self._accelerators,
@@ -345,6 +347,7 @@ class Node:
                 await self._shutdown.wait_for_request(on_ready)
             with self.services.locked():
                 self.raylet.flush()
+            await self.services.wait_until(self.raylet.is_flushed, FLUSH_TIMEOUT_MS)
             await self._shutdown.run()
 
     def _watch_certificates(self) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray.base.ids import lease_base
@@ -59,7 +59,7 @@ from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.job_costs import JobCosts
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
-from ftray.raylet.base.query_server import QueryServer
+from ftray.raylet.base.query_server import Query, QueryServer
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.successors import Successors
 from ftray.raylet.base.traces import Traces
@@ -112,8 +112,10 @@ from ftray.raylet.workers.processes import Processes
 from ftray.store.arena import Arena
 
 if TYPE_CHECKING:
+    from ftray.base.wire.node_queries import ListTasks
     from ftray.raylet.admin.archive import Archive
     from ftray.raylet.admin.archive_feed import ArchiveFeed
+    from ftray.raylet.admin.task_copies import TaskCopies
 
 log = logging.getLogger("ftray.raylet")
 
@@ -428,6 +430,7 @@ class Raylet:
         from ftray.raylet.admin.profiles import Profiles
 
         parts = self._parts
+        tasks = self.task_queries
         relay = QueryRelay(self.reactor, self.info, self.peers)
         logs = LogQueries(self.services, self.logs.directory)
         profiles = Profiles(parts)
@@ -455,9 +458,13 @@ class Raylet:
         server.register(q.GetMemory, partial(process_queries.on_memory, parts))
         server.register(q.GetObjectCopies, partial(queries.on_object_copies, parts))
         server.register(q.GetPending, partial(process_queries.on_pending, parts))
-        server.register(q.ListTasks, self.task_queries.on_tasks)
-        server.register(q.ListAttempts, self.task_queries.on_attempts)
-        server.register(q.GetTaskStream, self.timeline.on_stream)
+        server.register(q.ListTasks, self._on_tasks_query)
+        server.register(q.ListAttempts, lambda x: (self._task_copies if x.arguments.copies else tasks).on_attempts(x))
+        server.register(
+            q.GetTaskStream, lambda x: (self._task_copies if x.arguments.copies else self.timeline).on_stream(x)
+        )
+        server.register(q.ListTaskCopies, lambda query: self._task_copies.on_list(query))
+        server.register(q.DeleteTaskCopies, lambda query: self._task_copies.on_delete(query))
         server.register(q.CancelAtOwner, partial(process_queries.on_cancel, parts))
         server.register(
             q.ListRuntimeEnvs,
@@ -479,6 +486,18 @@ class Raylet:
         server.register(q.ReadJobFile, self.job_folders.on_read)
         server.register(q.DeleteJobFiles, self.job_folders.on_delete)
         server.register(q.TakeJobFiles, self.job_folders.on_take)
+
+    def _on_tasks_query(self, query: Query[ListTasks]) -> None:
+        asked = query.arguments
+        asked.check()
+        asked.searches_text &= query.mask is None
+        (self._task_copies if asked.copies else self.task_queries).on_tasks(query)
+
+    @cached_property
+    def _task_copies(self) -> TaskCopies:
+        from ftray.raylet.admin.task_copies import TaskCopies
+
+        return TaskCopies(self.services, self.info)
 
     def _exposed_copies(self) -> list[str]:
         """Returns one line for each kind of copy that should be on a stable node and is not, for `ftray status`."""
@@ -512,8 +531,9 @@ class Raylet:
             from ftray.raylet.admin.archive import Archive
             from ftray.raylet.admin.archive_feed import ArchiveFeed
 
-            feed = ArchiveFeed(self.logs.directory, self.info.head, self.peers, self.utilization)
-            archive = Archive(self.reactor, self.info)
+            tasks = self.task_queries.store
+            feed = ArchiveFeed(self.logs.directory, self.info.head, self.peers, self.utilization, tasks)
+            archive = Archive(self.reactor, self.info, tasks, self._task_copies if self.info.head else None)
             self.logs.on_written.subscribe(feed.on_written)
             self.peers.on_joined.subscribe(archive.on_joined)
             self.peers.on_node_death.subscribe(archive.on_node_death)
@@ -683,6 +703,7 @@ class Raylet:
         worker_id = client.worker_id
         activity = self.supervisor.activity(client)
         self.timeline.on_client_gone(client, activity)
+        self.task_queries.on_client_gone(client)
         self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)
         self.process_usage.on_client_gone(client, activity)
@@ -698,7 +719,7 @@ class Raylet:
         if client.driver or self.status.draining:
             self.costs.write(client.job_id)
         if client.driver:
-            self.history.flush()  # A finished job has its failures on record.
+            self.flush()  # A finished job has its failures on record.
             self.jobs.on_driver_gone(client, self.exits.get(worker_id))
         else:
             self.supervisor.on_worker_gone(client, activity, not has_died)
@@ -771,10 +792,13 @@ class Raylet:
             part.tick()
 
     def flush(self) -> None:
-        """Sends the heads what they lack, before the node stops."""
+        """Sends the heads what they lack."""
         self.history.flush()
-        if self._archive is not None:
-            self._archive[0].tick()
+        for part in self._archive or ():
+            part.flush()
+
+    def is_flushed(self) -> bool:
+        return all(part.is_flushed() for part in self._archive or ())
 
     def close(self) -> None:
         """Ends all workers. Call it without the lock, when the reactor no longer runs."""

@@ -94,6 +94,8 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     """Whether ftray makes the actor's calls, so that a user cannot give them options."""
     checkpoints: bytes = b""
     """The actor's key, if the results of some methods are stored (`api/checkpoints/methods.py`)."""
+    concurrency: int = 1
+    """How many calls run at once, in all groups together."""
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
@@ -223,6 +225,11 @@ def restart_limit(options: Mapping[str, Any], name: str) -> int:
     if limit is None:
         return -1 if options.get("durable") else 0
     return limit
+
+
+def max_concurrency(options: Mapping[str, Any], asynchronous: bool) -> int:
+    """How many calls of the default group run at once."""
+    return int(options.get("max_concurrency") or (1000 if asynchronous else 1))
 
 
 def out_of_order(options: Mapping[str, Any], asynchronous: bool, class_name: str) -> bool:

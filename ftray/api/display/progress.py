@@ -2,7 +2,8 @@
 
 Role: shell. The call itself runs unchanged. A thread samples the states of its references, without the runtime's lock,
 and spends at most `SAMPLING_SHARE` of the time on that. A `wait` for the rest that the previous one returned continues
-its count, so a loop has one bar.
+its count, so a loop has one bar. The references may wait for many other tasks, of any owner. So a driver also shows
+its job's stages, which a second thread reads from the cluster.
 
 Rule: a failure to show progress never fails the call.
 
@@ -15,13 +16,20 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import logging
+import math
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from ftray.api.display.progress_views import Figures, View, make_view
 from ftray.base import system
+from ftray.base.wire.stages import describe_stage
+from ftray.base.wire.task_reports import ACTOR_CREATION_TASK
+from ftray.base.wire.text import visible
 from ftray.base.wire.threads import start_thread
 from ftray.driver.output import OutputPrinter
+from ftray.exceptions import FtrayError
 from ftray.features.core import Core
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.objects.refs import ObjectRef
@@ -31,6 +39,9 @@ log = logging.getLogger("ftray.progress")
 DELAY_S = 1.0
 PERIOD_S = 0.2
 SAMPLING_SHARE = 0.05
+STAGES_PERIOD_S = 2.0
+STAGES_TIMEOUT_S = 3.0
+STAGES_SHOWN = 4
 
 
 class Progress:
@@ -49,6 +60,9 @@ class Progress:
         self._entries: Mapping[bytes, Any] = {}
         self._view: View | None = None
         self._sampled = self._broken = False
+        self.stages: tuple[str, ...] = ()
+        self.awaited = 0
+        """How many references were not ready at the last sample, once the call is shown."""
 
     def enter(self, refs: Sequence[Any], entries: Mapping[bytes, Any]) -> None:
         self._refs = refs
@@ -98,7 +112,9 @@ class Progress:
         if now_s - self._started_s >= DELAY_S:
             rate = (done - first_done) / (now_s - first_s) if done > first_done and now_s > first_s else 0.0
             self._view = self._view or make_view(self._printer, self._context)
-            self._view.show(Figures(self._call, done, failed, total, now_s - self._started_s, rate, ended))
+            self.awaited = total - done
+            stages = () if ended else self.stages
+            self._view.show(Figures(self._call, done, failed, total, now_s - self._started_s, rate, ended, stages))
 
     def _guarded(self, step: Callable[[], None]) -> None:
         if not self._broken:
@@ -114,6 +130,8 @@ class Ticker:
 
     def __init__(self, core: Core) -> None:
         self.worker_id = core.runtime.worker_id
+        self._core = weakref.ref(core)
+        self._stages_due_s = 0.0 if core.runtime.is_driver else math.inf
         sink = core.raylet.log_sink
         self._printer = sink if isinstance(sink, OutputPrinter) else OutputPrinter()
         self._lock = system.RLock()
@@ -158,6 +176,30 @@ class Ticker:
                     return
                 for progress in self._active:
                     progress.tick()
+                awaited = {progress: progress.awaited for progress in self._active if progress.awaited}
+            if awaited and system.monotonic() >= self._stages_due_s:
+                self._stages_due_s = math.inf
+                with contextlib.suppress(RuntimeError):  # No thread is left.
+                    start_thread("ftray-stages", partial(self._read_stages, awaited))
+
+    def _read_stages(self, awaited: Mapping[Progress, int]) -> None:
+        """`awaited` was counted first, so a call whose references are all the unfinished tasks gets no stages."""
+        from ftray.api.cluster.admin_access import session_connection
+        from ftray.operations.admin.state import ClusterState
+
+        began_s = system.monotonic()
+        stages = []
+        if (core := self._core()) is not None:
+            with contextlib.suppress(FtrayError, OSError), session_connection(core, STAGES_TIMEOUT_S) as connection:
+                summary = ClusterState(connection, STAGES_TIMEOUT_S).summarize("tasks", core.runtime.job_id.hex())
+                stages = [
+                    x for x in summary["summary"].values() if x["unfinished"] and x["type"] != ACTOR_CREATION_TASK
+                ]
+        stages.sort(key=lambda stage: (not stage["rate_per_s"], -stage["unfinished"]))
+        texts = tuple(visible(describe_stage(stage)) for stage in stages[:STAGES_SHOWN])
+        for progress, count in awaited.items():
+            progress.stages = texts if sum(stage["unfinished"] for stage in stages) > count else ()
+        self._stages_due_s = began_s + max(STAGES_PERIOD_S, (system.monotonic() - began_s) / SAMPLING_SHARE)
 
 
 def _identity(refs: Sequence[Any]) -> object:

@@ -9,12 +9,14 @@ nothing remains of it in a saved notebook).
 from __future__ import annotations
 
 import contextvars
+import html
 import logging
 import os
 import sys
 from typing import Any, NamedTuple
 
 from ftray.base.origins import loaded_attribute
+from ftray.base.wire.stages import clock, describe_rate
 from ftray.base.wire.text import colours_wanted
 from ftray.driver.output import OutputPrinter, columns_of
 from ftray.driver.screen import OutputLine
@@ -36,6 +38,8 @@ class Figures(NamedTuple):
     rate: float
     """Completions per second; 0 if unknown."""
     ended: bool = False
+    stages: tuple[str, ...] = ()
+    """The progress of the job's functions, if it has more unfinished tasks than the call awaits."""
 
     @property
     def heading(self) -> str:
@@ -47,21 +51,15 @@ class Figures(NamedTuple):
         if self.failed:
             parts.append(f"{self.failed:,} failed")
         if self.rate:
-            per_s = f"{self.rate:,.0f}/s" if self.rate >= 10 else f"{self.rate:.1f}/s"
-            parts.append(per_s if self.rate >= 1 else f"{1 / self.rate:.1f} s each")
+            parts.append(describe_rate(self.rate))
         if self.rate and self.done < self.total and not self.ended:
-            parts.append(f"{_clock((self.total - self.done) / self.rate)} left")
+            parts.append(f"{clock((self.total - self.done) / self.rate)} left")
         else:
-            parts.append(f"{_clock(self.elapsed_s)} elapsed")
+            parts.append(f"{clock(self.elapsed_s)} elapsed")
         return ", ".join(parts)
 
     def __str__(self) -> str:
-        return f"{self.heading} ({self.details})"
-
-
-def _clock(seconds: float) -> str:
-    minutes, rest = divmod(round(seconds), 60)
-    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
+        return "; ".join((f"{self.heading} ({self.details})", *self.stages))
 
 
 class View:
@@ -112,7 +110,10 @@ class TerminalView(View):
         bar = ProgressBar(figures.total, figures.done, width, False, "bright_black", style, style)
         with self._console.capture() as drawn:
             self._console.print(bar, end="")
-        self._text = f"{figures.heading} {drawn.get().ljust(width)} {figures.details}"
+        # There is one row, and the stages say more than a bar that waits for them.
+        self._text = (
+            str(figures) if figures.stages else f"{figures.heading} {drawn.get().ljust(width)} {figures.details}"
+        )
         if figures.ended:
             self._log.removeFilter(self)
             self._printer.write([OutputLine(2, self._key, "", self._text)])
@@ -143,7 +144,8 @@ class NotebookView(View):
 
     def show(self, figures: Figures) -> None:
         bar = f'<progress value="{figures.done}" max="{figures.total}" style="vertical-align: middle"></progress>'
-        data = {"text/plain": str(figures), "text/html": f"<div>{figures.heading} {bar} {figures.details}</div>"}
+        rows = f"{figures.heading} {bar} {figures.details}", *map(html.escape, figures.stages)
+        data = {"text/plain": str(figures), "text/html": "".join(f"<div>{row}</div>" for row in rows)}
         if self._handle is None:
             self._handle = self._context.run(sys.modules["IPython"].display.display, data, raw=True, display_id=True)
         else:

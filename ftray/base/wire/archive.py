@@ -1,4 +1,4 @@
-"""The archive: the copies that heads keep of each node's utilization samples and of the ends of its logs.
+"""The archive: the copies that heads keep of each node's utilization samples, the ends of its logs, and its tasks.
 
 Role: pure data. A head sends `FollowArchive` to a node once, and gets an `Update` whenever there is something new.
 Readers send the other queries of the archive (`node_queries.py`) to the heads. All replies are MessagePack.
@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from ftray.base.wire.queries import Position
+from ftray.base.wire.task_records import Piece as TaskPiece
 
 FILE_BYTES_MAX = 256 << 10
 FILES_MAX = 256
@@ -40,6 +41,7 @@ class Update(msgspec.Struct, array_like=True):
     samples_end: Position
     """How many samples the node had taken with the last of these."""
     pieces: list[Piece]
+    tasks: list[TaskPiece] = []
 
 
 class LogCopy(msgspec.Struct, array_like=True):

@@ -55,6 +55,14 @@ def parse_filters(filters: Iterable[Any] | None, keys: Collection[str]) -> list[
     return parsed
 
 
+def parse_search(search: str) -> tuple[str, ...]:
+    """The words that a row must have. Raises ValueError."""
+    words = tuple(as_text(search).encode(errors="replace").decode().split())
+    if len(search) > VALUE_CHARS_MAX or len(words) > FILTERS_MAX:
+        raise ValueError(f"a search takes at most {FILTERS_MAX} words and {VALUE_CHARS_MAX:,} characters")
+    return words
+
+
 def check_limit(limit: object) -> int:
     """Raises ValueError."""
     if not isinstance(limit, int) or isinstance(limit, bool) or not 0 <= limit <= LIMIT_MAX:

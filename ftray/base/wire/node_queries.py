@@ -9,6 +9,7 @@ decoded.
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field, json
@@ -16,6 +17,7 @@ from msgspec import Meta, Struct, field, json
 from ftray.base.wire.filters import LIMIT_MAX
 from ftray.base.wire.profiles import DURATION_MAX_S, PROCESSES_MAX, RATE_MAX_HZ
 from ftray.base.wire.queries import ROWS_DEFAULT, Count, HexId, NodeQuery, Position, StructQuery
+from ftray.base.wire.task_records import Copy, Pace
 from ftray.base.wire.task_reports import AttemptRow, CountRows, ProcessTasks, TaskQuery, TaskRow
 from ftray.base.wire.usage import Launchable, NodeUsage
 
@@ -229,22 +231,26 @@ class OwnerTasks(Struct):
 
 
 class NodeTasks(Struct):
-    """A raylet's tasks. `rows` and `total` are ended tasks; `counts` are those of owners that gave no answer."""
+    """A raylet's tasks. `rows` and `total` are ended tasks; `counts` are those of owners that gave no answer.
+    Only a query for no rows gets `counts` and `paces`."""
 
     processes: list[OwnerTasks]
     rows: list[TaskRow]
     total: int
     counts: CountRows
-    wall_s: dict[str, float]
-    """By function, the run time of all ended tasks. Only a query for no rows gets it."""
+    paces: dict[str, Pace]
     now_s: float
     """The node's clock, by which its workers have noted their tasks' starts."""
+    cut_short: list[tuple[str, float]] = []
+    """The nodes that died while they had owners, each with the time at which the copy of its part ends."""
 
 
 class ListTasks(TaskQuery, StructQuery[NodeTasks]):
     what = "tasks"
-    job_id: str = ""
-    """If given, only this job's ended tasks are counted."""
+    job_ids: list[str] = []
+    """If given, only the ended tasks of these jobs are listed and counted."""
+    copies: list[Copy] = []
+    """If given, here and in the next two queries, a head answers from these copies, and not for its own node."""
 
     @classmethod
     def answer_type(cls) -> type[NodeTasks]:
@@ -254,6 +260,7 @@ class ListTasks(TaskQuery, StructQuery[NodeTasks]):
 class ListAttempts(StructQuery[list[AttemptRow]]):
     what = "task_attempts"
     task_id: HexId
+    copies: list[Copy] = []
 
     @classmethod
     def answer_type(cls) -> type[list[AttemptRow]]:
@@ -266,12 +273,27 @@ class GetTaskStream(StructQuery["NodeStream"]):
     period: tuple[float, float] | None = None
     """A start and an end in Unix time, in place of the last `window_s`."""
     job_ids: list[str] = []
+    copies: list[Copy] = []
+
+    def times(self, now_s: float) -> tuple[float, float]:
+        return self.period or (now_s - self.window_s, inf)
 
     @classmethod
     def answer_type(cls) -> type[NodeStream]:
         from ftray.base.wire.task_stream import NodeStream
 
         return NodeStream
+
+
+class ListTaskCopies(NodeQuery[list[tuple[str, str, int]]]):
+    """A head's copies of parts of records, newest first: the job, the node, and the length of the logs so far."""
+
+    what = "task_copies"
+    job_ids: list[str]
+    answered: list[str]
+    """The nodes that answer for themselves."""
+    with_dropped: bool
+    """Their parts are listed too, if they have dropped rows."""
 
 
 # --- jobs -------------------------------------------------------------------------------------------------------------
@@ -322,6 +344,11 @@ class ReadJobLog(NodeQuery["answers.JobLogPiece"]):
 class DeleteJobLogs(NodeQuery[None]):
     what = "job_log_delete"
     names: list[str]
+
+
+class DeleteTaskCopies(NodeQuery[None]):
+    what = "task_copies_delete"
+    job_ids: list[str]
 
 
 class OfferJobLogs(StructQuery[dict[str, Ranges]]):
@@ -404,12 +431,13 @@ class ReadLog(NodeQuery["answers.LogChunk | None"]):
 
 
 class FollowArchive(StructQuery["Update"]):
-    """A head's subscription to a node's new samples and log lines. The arguments say how far the head's copy goes."""
+    """A head's subscription to a node's new samples, log lines and tasks. The arguments say how far its copy goes."""
 
     what = "archive_feed"
     uses_msgpack = True
     samples: Position = 0
     logs: dict[str, Position] = {}
+    with_logs: bool = True
 
     @classmethod
     def answer_type(cls) -> type[Update]:

@@ -18,7 +18,7 @@ from typing import TypeVar
 import msgspec
 
 from ftray.base.ids import BUNDLE, group_among, plain_resource, short
-from ftray.base.wire.filters import Filter, check_limit
+from ftray.base.wire.filters import Filter, as_text, check_limit
 
 NORMAL_TASK = "NORMAL_TASK"
 ACTOR_TASK = "ACTOR_TASK"
@@ -29,6 +29,9 @@ SUBMITTED_TO_WORKER = "SUBMITTED_TO_WORKER"
 RUNNING = "RUNNING"
 FINISHED = "FINISHED"
 FAILED = "FAILED"
+CANCELLED = "CANCELLED"
+"""The task was unfinished when its owner or its job ended."""
+ENDED_STATES = (FINISHED, FAILED, CANCELLED)
 
 RAISED = "TASK_EXECUTION_EXCEPTION"
 _ERROR_TYPES = {
@@ -242,21 +245,22 @@ class AttemptRow(msgspec.Struct, array_like=True, gc=False):
 class TaskReport(msgspec.Struct, array_like=True):
     """The tasks that have ended since an owner's last report: the payload of `ReportTasks`, in MessagePack."""
 
-    job_id: str
     counts: CountRows
-    """The counts of all tasks that have ever ended in this owner."""
+    """The counts of all tasks that have ever ended in this owner. Its unfinished ones count as pending."""
     finished_count: int
     finished: bytes
     """`FinishedTasks`, which the raylet stores without decoding."""
     failed: list[TaskRow]
+    """Also the cancelled tasks."""
     useful_us: int
     repeated_us: int
+    saved_us: int
     waits: list[tuple[float, float]]
-    """`useful_us`, `repeated_us` and `waits` are the job's cost since the last report (`history/costs.py`). Waits are
-    spans of Unix time."""
+    """This and the three times are the job's cost since the last report (`history/costs.py`). Waits are spans of
+    Unix time."""
     attempts: list[AttemptRow]
-    wall_us: dict[str, int]
-    """By function, the run time of the tasks that have ended since the last report."""
+    times: dict[str, tuple[int, int]]
+    """By function, the number of tasks that have ended since the last report, and their run time in microseconds."""
 
 
 class TaskQuery(msgspec.Struct):
@@ -266,6 +270,11 @@ class TaskQuery(msgspec.Struct):
     limit: int = 0
     prefix: str = ""
     """Selects the tasks whose ids start with this."""
+    search: tuple[str, ...] = ()
+    """Selects the tasks that have each of these words, which are in lower case."""
+    searches_text: bool = True
+    """False leaves names and error messages out of the search. Its results would reveal what a viewer may not see."""
+    oldest_first: bool = False
 
     def check(self) -> None:
         """Raises ValueError for a limit that is out of range, or an unknown key."""
@@ -274,7 +283,19 @@ class TaskQuery(msgspec.Struct):
             raise ValueError(f"this node cannot filter tasks by {unknown[0]!r:.100}")
 
     def admits(self, row: TaskRow) -> bool:
-        return row.task_id.startswith(self.prefix) and all(x.admits(getattr(row, x.key)) for x in self.filters)
+        words = self.words_for_id(row)
+        return words is not None and row.task_id.startswith(self.prefix) and all(x in row.task_id for x in words)
+
+    def words_for_id(self, row: TaskRow) -> list[str] | None:
+        """The words of the search that only the task's id can match. None if no id can, or a filter refuses the row."""
+        if not all(each.admits(getattr(row, each.key)) for each in self.filters):
+            return None
+        if not self.search:
+            return []
+        fields = row.func_or_class_name, row.state, row.error_type, row.exception_type, row.node_id, row.worker_pid
+        text = " ".join(map(as_text, (*fields, row.name, row.error_message) if self.searches_text else fields))
+        words = [word for word in self.search if word not in text]
+        return None if any(word.strip("0123456789abcdef") for word in words) else words
 
 
 class ProcessTasks(msgspec.Struct):
@@ -300,7 +321,7 @@ class Selection:
         self.total = 0
         ids = [each.values for each in query.filters if each.key == "task_id" and not each.negated]
         self._prefixes = ids[0] if ids else (query.prefix,) if query.prefix else ()
-        self.takes_all = not query.filters and not query.prefix
+        self.takes_all = not (query.filters or query.prefix or query.search)
 
     @property
     def room(self) -> int:
@@ -322,10 +343,17 @@ class Selection:
         else:
             if not self.takes_all:
                 kinds = list(kinds)
-                admitted = {kind: self.query.admits(row_of(x)) for kind, x in dict(zip(kinds, items)).items()}
-                items = list(compress(items, map(admitted.__getitem__, kinds)))
+                words = {kind: self.query.words_for_id(row_of(x)) for kind, x in dict(zip(kinds, items)).items()}
+                if any(words.values()):
+                    items = list(compress(items, map(_has_words, ids, map(words.__getitem__, kinds))))
+                else:
+                    items = [x for x, kind in zip(items, kinds) if words[kind] is not None]
             self.total += len(items)
             self.rows += map(row_of, islice(items, self.room))
+
+
+def _has_words(task_id: bytes, words: list[str] | None) -> bool:
+    return words is not None and all(word in task_id.hex() for word in words)
 
 
 def error_type_of(exception_type: str) -> str:

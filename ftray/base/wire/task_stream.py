@@ -7,13 +7,13 @@ fetches and unfinished runs come from the workers. Each node merges its part, an
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
 from math import inf
 from operator import attrgetter
 
 import msgspec
 
-from ftray.base.wire.task_reports import RECONSTRUCTED, RETRIED, AttemptRow, FinishedTasks, TaskRow
+from ftray.base.wire.task_records import Rows
+from ftray.base.wire.task_reports import RECONSTRUCTED, RETRIED
 
 RUNNING, REPEATED, LOST, WAITING, FETCHING = KINDS = "running", "repeated", "lost", "waiting", "fetching"
 """In the order of drawing: a span of a later kind covers a part or all of a run."""
@@ -21,7 +21,6 @@ COLUMNS = 500
 """Gaps shorter than this fraction of the whole period are closed."""
 SEPARATE_COLUMNS = 3
 """A span of this width stays separate from its neighbours, unless they overlap."""
-_decode_finished = msgspec.msgpack.Decoder(FinishedTasks).decode
 _start = attrgetter("start_s")
 _end = attrgetter("end_s")
 
@@ -80,52 +79,36 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
 
 
 class Stream:
-    """Collects the spans between `since_s` and `until_s`, of the given jobs or of all."""
+    """Collects the spans between `since_s` and `until_s`."""
 
-    def __init__(self, since_s: float, until_s: float = inf, job_ids: Collection[str] = ()) -> None:
-        self._since_s = since_s
+    def __init__(self, since_s: float, until_s: float = inf) -> None:
+        self.since_s = since_s
         self._until_s = until_s
-        self._job_ids = frozenset(job_ids)
         self.spans: defaultdict[Key, list[Span]] = defaultdict(list)
 
-    def has_job(self, job_id: str) -> bool:
-        return not self._job_ids or job_id in self._job_ids
-
     def add(self, key: Key, start_s: float, end_s: float, name: str, task_id: str, function: str = "") -> None:
-        if end_s >= self._since_s and start_s <= self._until_s:
-            shown = max(start_s, self._since_s), min(end_s, self._until_s)
+        if end_s >= self.since_s and start_s <= self._until_s:
+            shown = max(start_s, self.since_s), min(end_s, self._until_s)
             self.spans[key].append(Span(*shown, end_s - start_s, 1, name, task_id, function or name))
 
-    def add_finished(self, reports: Iterable[bytes]) -> None:
-        """Takes encoded `FinishedTasks`, newest first."""
-        since_s = self._since_s
-        for tasks in map(_decode_finished, reports):
-            if max(tasks.ended_s, default=since_s) < since_s - 60:  # The reports of different owners overtake.
-                return
-            if not self.has_job(tasks.owner.job_id):
-                continue
+    def add_rows(self, rows: Rows) -> None:
+        for tasks in rows.finished(self.since_s):
             lanes = [((at.node_id or "", at.pid or 0, RUNNING), name, function) for name, function, at in tasks.kinds]
             for kind, task_id, end_s, work_us in zip(tasks.kind_indices, tasks.task_ids, tasks.ended_s, tasks.work_us):
                 key, name, function = lanes[kind]
                 self.add(key, end_s - work_us / 1e6, end_s, name, task_id.hex(), function)
-
-    def add_failed(self, rows: Iterable[TaskRow]) -> None:
-        for row in rows:
-            if row.start_time_ms and row.end_time_ms and self.has_job(row.job_id):
+        for row in rows.failed():
+            if row.start_time_ms and row.end_time_ms:
                 key = row.node_id or "", row.worker_pid or 0, LOST
                 self.add(key, row.start_time_ms / 1e3, row.end_time_ms / 1e3, row.name, row.task_id)
-
-    def add_attempts(self, rows: Iterable[tuple[str, AttemptRow]]) -> None:
-        """Takes each attempt with its job."""
-        for job_id, row in rows:
-            if self.has_job(job_id):
-                key = row.node_id, row.worker_pid, REPEATED if row.outcome in (RETRIED, RECONSTRUCTED) else LOST
-                self.add(key, row.start_time_ms / 1e3, row.end_time_ms / 1e3, row.name, row.task_id)
+        for each in rows.attempts():
+            key = each.node_id, each.worker_pid, REPEATED if each.outcome in (RETRIED, RECONSTRUCTED) else LOST
+            self.add(key, each.start_time_ms / 1e3, each.end_time_ms / 1e3, each.name, each.task_id)
 
     def period(self) -> tuple[float, float]:
         """The given period if it has an end. Otherwise from the first start to the last end; zeros without spans."""
         if self._until_s < inf:
-            return self._since_s, self._until_s
+            return self.since_s, self._until_s
         lists = [each for each in self.spans.values() if each]
         start_s = min((min(map(_start, each)) for each in lists), default=0.0)
         return start_s, max((max(map(_end, each)) for each in lists), default=0.0)

@@ -32,7 +32,7 @@ QUERIES = TEXT_QUERIES | {
     for kind in (
         GetHeadStatus, q.GetAutoscalerStatus, q.GetMemory, q.GetMetrics, q.GetNode, q.GetObjectCopies, q.GetPeers,
         q.GetProcessUsage, q.GetResources, q.GetStartTimes, q.GetStatus, q.GetStoreSizes,
-        q.GetUtilization, q.ListActorStates, q.ListArchivedLogs, q.ListLogs, q.ReadArchivedSamples,
+        q.GetUtilization, q.ListActorStates, q.ListArchivedLogs, q.ListLogs, q.ListTaskCopies, q.ReadArchivedSamples,
     )
 }  # fmt: skip
 

@@ -182,6 +182,7 @@ class CheckpointedCalls(Feature):
         inputs are identified is complete on return."""
         runtime = self._runtime
         task = call.task
+        task.function.is_checkpointed = True
         if call.inputs:
             self._identities.hash_ready(call.inputs)
         if task.actor is not None:

@@ -9,14 +9,12 @@ from collections.abc import Hashable
 
 from msgspec.structs import replace
 
-from ftray.gcs.history.events import COUNTED, EXAMPLES_MAX, LOST, Event, FailedTask
-from ftray.gcs.history.storage import PROCESSES, TASKS, VERSION, Batch, stream_of
+from ftray.gcs.history.events import COUNTED, EXAMPLES_MAX, LOST, Event
+from ftray.gcs.history.storage import PROCESSES, VERSION, Batch, stream_of
 
 EVENTS_MAX = 200
 """The most events that are buffered for each stream. Nodes and jobs get four times as many. So do outcomes, without
 which an incident would stay open."""
-TASKS_MAX = 200
-TASK_CHARS_MAX = 128 << 10
 
 
 class Buffer:
@@ -25,11 +23,9 @@ class Buffer:
     def __init__(self) -> None:
         self._events: dict[bytes, dict[Hashable, Event]] = {}
         self._dropped: dict[bytes, Event] = {}
-        self._tasks: list[FailedTask] = []
-        self._task_chars = self._tasks_omitted = 0
 
     def __bool__(self) -> bool:
-        return bool(self._events or self._tasks or self._tasks_omitted)
+        return bool(self._events)
 
     def add(self, event: Event) -> None:
         stream = stream_of(event)
@@ -45,38 +41,17 @@ class Buffer:
             dropped = Event(event.time_s, "events_dropped")
             self._dropped[stream] = merged(self._dropped[stream], dropped) if stream in self._dropped else dropped
 
-    @property
-    def takes_tasks(self) -> bool:
-        return len(self._tasks) < TASKS_MAX and self._task_chars < TASK_CHARS_MAX
-
-    def add_task(self, task: FailedTask) -> None:
-        if self.takes_tasks:
-            self._tasks.append(task)
-            self._task_chars += len(task.error.message) + len(task.error.traceback)
-        else:
-            self.omit_tasks(1)
-
-    def omit_tasks(self, count: int) -> None:
-        self._tasks_omitted += count
-
     def add_batch(self, batch: Batch) -> None:
         for event in batch.events:
             self.add(event)
-        for task in batch.tasks:
-            self.add_task(task)
-        self.omit_tasks(batch.tasks_omitted)
 
     def take(self) -> dict[bytes, Batch]:
         """Empties the buffer."""
         batches = {stream: Batch(VERSION, events=list(events.values())) for stream, events in self._events.items()}
         for stream, dropped in self._dropped.items():
             batches[stream].events.append(dropped)
-        if self._tasks or self._tasks_omitted:
-            batches[TASKS] = Batch(VERSION, tasks=self._tasks, tasks_omitted=self._tasks_omitted)
         self._events = {}
         self._dropped = {}
-        self._tasks = []
-        self._task_chars = self._tasks_omitted = 0
         return batches
 
 

@@ -35,8 +35,11 @@ class Account(msgspec.Struct, omit_defaults=True):
     """The useful time. It is negative if it corrects time that another account has."""
     repeated_us: int = 0
     waits: list[Span] = []
+    saved_us: int = 0
+    """The part of the useful time that checkpoints keep."""
 
-    def add(self, useful_us: int, repeated_us: int, waits: Iterable[tuple[float, float]]) -> None:
+    def add(self, useful_us: int, repeated_us: int, waits: Iterable[tuple[float, float]], saved_us: int = 0) -> None:
+        self.saved_us = max(0, min(self.saved_us + saved_us, TIME_MAX_US))
         self.useful_us = max(-TIME_MAX_US, min(self.useful_us + useful_us, TIME_MAX_US))
         self.repeated_us = max(0, min(self.repeated_us + repeated_us, TIME_MAX_US))
         if spans := [(start_s, end_s, 1.0) for start_s, end_s in waits]:
@@ -107,14 +110,19 @@ def accounts_by_job(stored: Mapping[bytes, bytes]) -> dict[str, list[Account]]:
 # --- views ------------------------------------------------------------------------------------------------------------
 
 
-def cost_of(accounts: Mapping[str, list[Account]], job_ids: Iterable[str]) -> dict[str, float] | None:
-    """The cost of these jobs together, in seconds. None if nothing is stored."""
+def cost_of(
+    accounts: Mapping[str, list[Account]], job_ids: Iterable[str], restarted: Iterable[str] = ()
+) -> dict[str, float] | None:
+    """The cost of these jobs together, in seconds. None if nothing is stored.
+
+    Those that are `restarted` have been run again, so their useful time is repeated work unless checkpoints keep it."""
     found = [account for job_id in job_ids for account in accounts.get(job_id, ())]
     if not found:
         return None
+    redone_us = sum(max(0, sum(x.useful_us - x.saved_us for x in accounts.get(job_id, ()))) for job_id in restarted)
     return {
-        "useful_s": round(max(0, sum(each.useful_us for each in found)) / 1e6, 3),
-        "repeated_s": round(max(0, sum(each.repeated_us for each in found)) / 1e6, 3),
+        "useful_s": round(max(0, sum(each.useful_us for each in found) - redone_us) / 1e6, 3),
+        "repeated_s": round(max(0, sum(each.repeated_us for each in found) + redone_us) / 1e6, 3),
         "waiting_s": round(float(waited_s(union(span for each in found for span in each.waits))), 3),
     }
 

@@ -33,7 +33,6 @@ from ftray.gcs.history.events import (
     RELEASED,
     WARNING,
     Event,
-    FailedTask,
     severity_of,
 )
 
@@ -63,11 +62,6 @@ def event_row(event: Event) -> Row:
         "examples": examples,
         "error": msgspec.to_builtins(event.error),
     }
-
-
-def task_row(task: FailedTask) -> Row:
-    fields = {**msgspec.structs.asdict(task), "error": msgspec.to_builtins(task.error)}
-    return {name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()}
 
 
 def _message_of(event: Event) -> str:

@@ -1,6 +1,6 @@
 """How the history is stored in the key-value table, and how much of it.
 
-Role: pure. A value is a `Batch` of one *stream*. Each stream has its own limits, so that failing tasks or crashing
+Role: pure. A value is a `Batch` of one *stream*. Each stream has its own limits, so that crashing
 workers never push out the death of a node. Writers only add batches, and whichever head leads deletes the oldest.
 
 Rejected: a store outside Raft on each head (it needs its own replication, catch-up and backup, for a few writes a
@@ -23,6 +23,7 @@ NODES = b"n"
 PROCESSES = b"p"
 JOBS = b"j"
 TASKS = b"t"
+"""The failed tasks that releases up to 0.3.0 have stored. They are only read."""
 COSTS = b"c"
 """The stream whose values are the accounts of `costs.py`."""
 VALUES = b"v"
@@ -58,8 +59,6 @@ class Header(msgspec.Struct, omit_defaults=True):
 class Batch(Header, omit_defaults=True):
     events: list[Event] = []
     tasks: list[FailedTask] = []
-    tasks_omitted: int = 0
-    """Failed tasks that were only counted."""
 
 
 encode_batch = msgspec.msgpack.Encoder().encode

@@ -11,7 +11,7 @@ from typing import Any
 from ftray.base.wire.filters import LIMIT_MAX
 from ftray.base.wire.head_queries import GetHeadStatus
 from ftray.base.wire.node_queries import AnnounceStop, CancelAtOwner
-from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED
+from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, ENDED_STATES
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KillActor, MarkNodeDead
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
@@ -44,7 +44,7 @@ def cancel_task(connection: ClusterConnection, task_id: str, force: bool = False
     result = {"task_id": task["task_id"], "name": task["name"], "cancelled": False}
     if task["type"] == ACTOR_CREATION_TASK:
         raise FtrayError(f"{task['name']} is an actor's constructor, which cannot be cancelled: use `ftray kill-actor`")
-    if task["state"] in (FINISHED, FAILED):
+    if task["state"] in ENDED_STATES:
         return result
     view = read_view(connection).only(lambda node_id: node_id == task["owner_node_id"])
     ((_, answer),) = view.ask_some(CancelAtOwner(task["task_id"], force, task["owner_pid"]))

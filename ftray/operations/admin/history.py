@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ftray.gcs.history.costs import accounts_by_job, cost_of, prefix_of
-from ftray.gcs.history.incidents import event_row, incidents, outcomes_of_jobs, task_row
+from ftray.gcs.history.events import FailedTask
+from ftray.gcs.history.incidents import event_row, incidents, outcomes_of_jobs
 from ftray.gcs.history.storage import COSTS, EVENT_STREAMS, JOBS, TASKS, Batch, decode_batch
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.operations.admin.connection import ClusterConnection
@@ -41,14 +42,12 @@ def with_costs(connection: ClusterConnection, jobs: list[dict[str, Any]]) -> lis
     wanted = {job_id for each in ids for job_id in each}
     prefix = prefix_of(bytes.fromhex(min(wanted))) if len(wanted) == 1 else COSTS
     accounts = accounts_by_job(connection.kv_scan(HISTORY, prefix, cached=True)) if wanted else {}
-    return [job | {"cost": cost_of(accounts, each)} for job, each in zip(jobs, ids)]
+    return [job | {"cost": cost_of(accounts, each, job.get("earlier_job_ids", ()))} for job, each in zip(jobs, ids)]
 
 
-def failed_tasks(connection: ClusterConnection) -> dict[str, Any]:
-    """The `tasks` that failed for good, newest first, and the number of those `omitted` by the rate limit."""
-    batches = list(_batches(connection, [TASKS]))
-    tasks = sorted((task for batch in batches for task in batch.tasks), key=lambda task: task.end_s, reverse=True)
-    return {"tasks": [task_row(task) for task in tasks], "omitted": sum(x.tasks_omitted for x in batches)}
+def failed_tasks(connection: ClusterConnection) -> list[FailedTask]:
+    """The failed tasks that releases up to 0.3.0 have stored."""
+    return [task for batch in _batches(connection, [TASKS]) for task in batch.tasks]
 
 
 def _events(connection: ClusterConnection, streams: Iterable[bytes]) -> list[dict[str, Any]]:

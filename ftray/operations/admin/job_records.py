@@ -268,6 +268,7 @@ def details_of(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
         "submitter_user": request.submitter_user,
         "submitter_host": request.submitter_host,
         "job_ids": [each.job_id.hex() for each in job.drivers],
+        "earlier_job_ids": [x.job_id.hex() for x in job.drivers if attempt and x.incarnation < attempt.incarnation],
     }
 
 

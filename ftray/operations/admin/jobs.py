@@ -13,7 +13,8 @@ from typing import Any
 import msgspec
 
 from ftray.base.ids import HEAD_RESOURCE
-from ftray.base.wire.node_queries import DeleteJobFiles, DeleteJobLogs
+from ftray.base.wire.node_queries import DeleteJobFiles, DeleteJobLogs, DeleteTaskCopies
+from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.text import is_text, visible
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
@@ -200,6 +201,7 @@ class JobTable:
     def _delete(self, jobs: Sequence[Job]) -> None:
         connection = self._connection
         logs: dict[bytes, list[str]] = {}
+        job_ids: list[str] = []
         heads = self.heads() if jobs else []
         for job in jobs:
             if self._again(job) is None:
@@ -211,15 +213,19 @@ class JobTable:
                 connection.kv_delete(JOB_FILES, f"{job.submission.supervisor.hex()}/".encode(), prefix=True)
             connection.kv_delete(JOB_LOG_TAILS, job.submission.supervisor)
             connection.kv_delete(JOB_SUBMISSIONS, records.prefix_of(job.submission.submission_id), prefix=True)
+            job_ids += [driver.job_id.hex() for driver in job.drivers]
             for attempt in job.attempts:
                 for node_id in dict.fromkeys((attempt.node_id, *attempt.log_copies, *heads)):
                     logs.setdefault(node_id, []).append(job.log_name(attempt.incarnation))
         # A node that misses this deletes the files when it reaches its own limit.
-        queries = [(node.endpoint, DeleteJobLogs(logs[node.node_id])) for node in self.live([*logs])]
+        queries: list[tuple[str, NodeQuery[None]]] = [
+            *((node.endpoint, DeleteJobLogs(logs[node.node_id])) for node in self.live([*logs])),
+            *((node.endpoint, DeleteTaskCopies(job_ids)) for node in self.live(heads) if job_ids),
+        ]
         connection.ask(queries, DELETE_LOGS_TIMEOUT_S)
 
     def heads(self) -> list[bytes]:
-        """The nodes to which draining nodes hand over their copies of jobs' output."""
+        """The nodes that keep jobs' records across a restart of the cluster."""
         nodes: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES, cached=True)
         return [key for key, node in nodes.items() if node.state is NodeState.ALIVE and HEAD_RESOURCE in node.resources]
 

@@ -20,8 +20,7 @@ from ftray.base.wire.metrics import Descriptor, Kind, Labels
 from ftray.base.wire.node_queries import NodeTasks
 from ftray.base.wire.placement import is_driver_node
 from ftray.base.wire.task_reports import (
-    FAILED,
-    FINISHED,
+    ENDED_STATES,
     PENDING_ARGS_AVAIL,
     PENDING_NODE_ASSIGNMENT,
     RUNNING,
@@ -188,7 +187,7 @@ def _add_tasks(families: Families, tasks: Mapping[str, NodeTasks]) -> None:
 
     def by_state(nodes: list[NodeTasks]) -> Counter[str]:
         counts: Counter[str] = Counter()
-        for (_, _, state), count in task_rows.count(nodes, (), "").items():
+        for (_, _, state), count in task_rows.count(nodes, (), ()).items():
             counts[state] += count
         return counts
 
@@ -197,7 +196,7 @@ def _add_tasks(families: Families, tasks: Mapping[str, NodeTasks]) -> None:
         families.gauge("cluster_tasks", "Unfinished tasks and actor calls.", unfinished[state], state=state)
     for node_id, answer in tasks.items():
         ended = by_state([answer])
-        for state in (FINISHED, FAILED):
+        for state in ENDED_STATES:
             families.add(_TASKS_ENDED, {"node_id": node_id, "state": state}, [ended[state]])
 
 

@@ -1,7 +1,8 @@
 """The state of a whole cluster, as JSON-ready data: for the CLI, `ftray.util.state` and the dashboard.
 
-Role: shell. Records come from the GCS, and everything else from the live nodes, all asked at once. Nothing is cached.
-Every answer has `unanswered`, the nodes whose part is missing, and a `note` if it was read without a leader.
+Role: shell. Records come from the GCS, and everything else from the live nodes, all asked at once. The heads add
+the tasks of the other nodes. Nothing is cached. Every answer has `unanswered`, the nodes whose part is
+missing, and a `note` if it was read without a leader.
 
 Rejected: a central table of tasks in the GCS (every task would cost a message to the heads, and they would be the
 bottleneck).
@@ -20,18 +21,25 @@ import msgspec
 
 from ftray.base import system
 from ftray.base.wire import node_queries as q
-from ftray.base.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
+from ftray.base.wire.filters import (
+    LIMIT_MAX,
+    VALUE_CHARS_MAX,
+    Filter,
+    as_text,
+    check_limit,
+    parse_filters,
+    parse_search,
+)
 from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.task_reports import (
     ACTOR_TASK,
+    FAILED,
     PENDING_ARGS_AVAIL,
     PENDING_NODE_ASSIGNMENT,
     QUEUED_IN_ACTOR,
     RUNNING,
     SENT_TO_ACTOR,
     SUBMITTED_TO_WORKER,
-    TaskQuery,
-    TaskRow,
 )
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
@@ -45,6 +53,7 @@ from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.kinds import ID_KINDS, kind_of
 from ftray.operations.admin.nodes import Answers, ClusterView, names_of_node, process_rows, read_view, serving_endpoint
 from ftray.operations.admin.rows import Row
+from ftray.operations.admin.task_records import ask_copies, count_tasks, find_copies, silent_owners
 
 if TYPE_CHECKING:
     from ftray.base.wire.query_answers import Memory, Processes
@@ -67,6 +76,7 @@ JOB_ID = re.compile("[0-9a-fA-F]{8}")
 
 A = TypeVar("A")
 Rows = list[Row]
+Words = tuple[str, ...]
 _END_EVENTS = {
     "nodes": ("node_dead", "head_lost", "node_drained"),
     "workers": ("worker_crashed", "worker_out_of_memory", "task_timed_out", "driver_died"),
@@ -82,15 +92,16 @@ class ClusterState:
         self._connection = connection
         self._view = partial(read_view, connection, timeout_s=timeout_s)
 
-    def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT) -> Row:
+    def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT, search: str = "") -> Row:
         """The first `limit` `rows` that match all `(key, "=" or "!=", value)` filters, and the `total` that match.
 
         An id in a filter may be shortened as in tables. `silent` names the drivers and workers that did not answer.
+        A row must also have each word of `search` in one of its fields.
         """
         kind = kind.replace("-", "_")
         parsed = parse_filters(filters, kind_of(kind).keys)
         limit = check_limit(limit)
-        return self._list(kind, [self._with_full_id(each) for each in parsed], limit, "")
+        return self._list(kind, [self._with_full_id(each) for each in parsed], limit, "", parse_search(search))
 
     def _with_full_id(self, condition: Filter) -> Filter:
         """Owners compare whole values, so a shortened id is looked up first."""
@@ -121,26 +132,32 @@ class ClusterState:
             raise ValueError(f"{identifier!r} matches several {kind} ({', '.join(ids[:3])}{more}): give the full id")
         return {**answer, "row": found[0] if found else None, "rows": found, "total": len(found)}
 
-    def driver_of(self, job_id: str | None) -> str | None:
-        """The job id of a submitted job's driver. Any other argument is returned as it is."""
-        if isinstance(job_id, str) and job_id and not JOB_ID.fullmatch(job_id):
-            return (self.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
-        return job_id
+    def drivers_of(self, job_id: str | None) -> tuple[str, ...]:
+        """The job ids of all drivers of a submitted job. Any other id stands for itself, and none for all jobs."""
+        filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
+        if job_id and not JOB_ID.fullmatch(job_id) and (row := self.get("jobs", job_id)["row"]) and row["job_ids"]:
+            return tuple(row["job_ids"])
+        return filters[0].values if filters else ()
+
+    def failures(self, job_ids: Sequence[str], exception_type: str | None, limit: int, oldest_first: bool) -> Rows:
+        """The first or the last tasks of these jobs that have failed, and were not cancelled by the program."""
+        filters = [Filter("job_id", tuple(job_ids)), Filter("state", (FAILED.lower(),))]
+        filters.append(Filter("error_type", ("task_cancelled",), negated=True))
+        filters += [Filter("exception_type", (exception_type.lower(),))] if exception_type else []
+        found: Rows = self._tasks(q.ListTasks(filters, limit, oldest_first=oldest_first))["rows"]
+        return found
 
     def summarize(self, kind: str, job_id: str | None = None) -> Row:
         """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""
         if kind not in SUMMARIES:
             raise ValueError(f"cannot summarize {kind!r:.100}: use one of {', '.join(SUMMARIES)}")
-        job_id = self.driver_of(job_id)
-        filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
+        job_ids = self.drivers_of(job_id)
         if kind == "tasks":
-            job_id = filters[0].values[0] if filters else ""
             view = self._view(Table.ACTORS)
-            answers = view.ask(q.ListTasks(job_id=job_id))
-            nodes = [each for _, each in answers]
-            counts = task_rows.count(nodes, _creations(view), job_id)
-            summary = task_rows.summary(counts, task_rows.wall_times(nodes, job_id))
-            return summary | {"silent": _silent_owners(answers)} | view.caveats()
+            answers = count_tasks(view, job_ids).answers
+            summary = task_rows.summary(answers, task_rows.creations(view.tables), job_ids)
+            return summary | {"silent": silent_owners(answers)} | view.caveats()
+        filters = [Filter("job_id", job_ids)] if job_ids else []
         answer = self._list(kind, filters, LIMIT_MAX, "")
         summarize = rows.summarize_actors if kind == "actors" else rows.summarize_objects
         del answer["total"]
@@ -148,12 +165,12 @@ class ClusterState:
 
     # --- lists --------------------------------------------------------------------------------------------------------
 
-    def _list(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+    def _list(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str, search: Words = ()) -> Row:
         """`prefix` is a hint: the sources may leave out rows whose ids do not start with it."""
         if kind == "tasks":
-            return self._tasks(filters, limit, prefix)
+            return self._tasks(q.ListTasks(list(filters), limit, prefix, search))
         if kind in ("objects", "stored_objects"):
-            return self._objects(kind, filters, limit, prefix)
+            return self._objects(kind, filters, limit, prefix, search)
         sources: dict[str, Callable[[], tuple[ClusterView, Rows]]] = {
             "actors": self._actors,
             "jobs": self._jobs,
@@ -166,23 +183,23 @@ class ClusterState:
             "leases": lambda: self._of_nodes(q.GetStatus(gcs=False), lambda answer: answer["leases"]),
         }
         view, found = sources[kind]()
-        found = _matching(found, filters)
+        found = _matching(found, filters, search)
         if kind in _END_EVENTS:
             self._add_times(kind, view, found[:limit])
         return {"rows": found[:limit], "total": len(found), "silent": [], **view.caveats()}
 
-    def _objects(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+    def _objects(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str, search: Words) -> Row:
         """Lists the references of all processes (`objects`), or the contents of all stores (`stored_objects`)."""
         view = self._view()
-        listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
+        listed = max(limit, REFERENCES_FILTERED if filters or search else REFERENCES_MIN)
         unlisted = 0
-        if kind == "objects" and not filters and not prefix:
+        if kind == "objects" and not (filters or prefix or search):
             answers = view.ask_first(q.GetMemory, listed, limit, _reference_keys)
             unlisted = _unlisted_references(answers)
         else:
             ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
             answers = view.ask(q.GetMemory(listed, prefix or next(ids, ""), inline=kind == "objects"))
-        found = _matching(rows.references(answers) if kind == "objects" else _stored_objects(answers), filters)
+        found = _matching(rows.references(answers) if kind == "objects" else _stored_objects(answers), filters, search)
         if kind == "stored_objects":
             _add_holders(found[:limit], answers)
         return {"rows": found[:limit], "total": len(found) + unlisted, "silent": _silent(answers), **view.caveats()}
@@ -203,21 +220,28 @@ class ClusterState:
         for row in found:
             row["start_time_ms"], row["end_time_ms"] = starts.get(row[key]), ends.get(row[key])
 
-    def _tasks(self, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
-        filters = [
-            Filter(x.key, _TASK_STATES.get(x.values, x.values), x.negated) if x.key == "state" else x for x in filters
+    def _tasks(self, query: q.ListTasks) -> Row:
+        query.filters = [
+            Filter(x.key, _TASK_STATES.get(x.values, x.values), x.negated) if x.key == "state" else x
+            for x in query.filters
         ]
-        query = TaskQuery(filters, limit, prefix)
+        query.job_ids = next((list(x.values) for x in query.filters if x.key == "job_id" and not x.negated), [])
         view = self._view(optional=(Table.ACTORS,))
-        answers = view.ask_first(
-            lambda count: q.ListTasks(query.filters, count, prefix), limit, limit, task_rows.sort_keys
-        )
-        others = _creations(view)
-        if view.tables:
-            others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
+        if query.oldest_first:
+            answers = view.ask(query)
+        else:
+            limit = query.limit
+            answers = view.ask_first(
+                lambda n: msgspec.structs.replace(query, limit=n), limit, limit, task_rows.sort_keys
+            )
+        others = task_rows.creations(view.tables)
+        if view.tables and not task_rows.has_task((each for _, each in answers), query.prefix):
+            copies = find_copies(view, query.job_ids, with_dropped=bool(query.job_ids or query.prefix))
+            answers += ask_copies(view, query, copies)
+            others += task_rows.remembered_rows(failed_tasks(self._connection))
         found, total = task_rows.merge([each for _, each in answers], others, query)
         listed = list(map(msgspec.structs.asdict, found))
-        return {"rows": listed, "total": total, "silent": _silent_owners(answers), **view.caveats()}
+        return {"rows": listed, "total": total, "silent": silent_owners(x for _, x in answers), **view.caveats()}
 
     def _actors(self) -> tuple[ClusterView, Rows]:
         view = self._view(Table.ACTORS)
@@ -315,7 +339,7 @@ class ClusterState:
         """An owner does not know whether its actor has started a call. The list of tasks does."""
         if calls := [row for row in pending if row["waits"] == SENT_TO_ACTOR]:
             wanted = [Filter("type", (ACTOR_TASK.lower(),)), Filter("state", (RUNNING.lower(),))]
-            answer = self._tasks(wanted, LIMIT_MAX, "")
+            answer = self._tasks(q.ListTasks(wanted, LIMIT_MAX))
             pids = {row["task_id"]: row["worker_pid"] for row in answer["rows"]}
             for row in calls:
                 if row["task_id"] in pids:
@@ -361,8 +385,12 @@ class ClusterState:
         return {"nodes": [each for _, each in answers], **view.caveats()}
 
 
-def _matching(found: Rows, filters: Sequence[Filter]) -> Rows:
-    return [row for row in found if all(_admits(each, row) for each in filters)]
+def _matching(found: Rows, filters: Sequence[Filter], search: Words) -> Rows:
+    found = [row for row in found if all(_admits(each, row) for each in filters)]
+    if not search:
+        return found
+    texts = (" ".join(as_text(value) for value in row.values() if type(value) in (str, int)) for row in found)
+    return [row for row, text in zip(found, texts) if all(word in text for word in search)]
 
 
 def _named(kind: str, listed: Rows, identifier: str) -> Rows:
@@ -384,11 +412,6 @@ def _admits(condition: Filter, row: Row) -> bool:
     if condition.key == "job_id":
         verdicts += map(condition.admits, row.get("job_ids", ()))
     return all(verdicts) if condition.negated else any(verdicts)
-
-
-def _creations(view: ClusterView) -> list[TaskRow]:
-    nodes = NodeTable(view.records(Table.NODES))
-    return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
 
 
 def _unlisted_references(answers: Answers[Memory]) -> int:
@@ -424,10 +447,6 @@ def _add_holders(stored: Rows, answers: Answers[Memory]) -> None:
 
 def _silent(answers: Sequence[tuple[NodeRecord, Processes]]) -> list[str]:
     return [f"{x['kind']} {x['pid']}: {x['error']}" for _, each in answers for x in each["processes"] if x["error"]]
-
-
-def _silent_owners(answers: Answers[q.NodeTasks]) -> list[str]:
-    return [f"{x.kind} {x.pid}: {x.error}" for _, each in answers for x in each.processes if x.error]
 
 
 def _sum(amounts: Iterable[Row]) -> Row:

@@ -6,14 +6,18 @@ Constructors of actors have no owner's record, and are derived from the actor ta
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ftray.base.wire.node_queries import NodeTasks
+from ftray.base.wire.task_records import Pace, combined
 from ftray.base.wire.task_reports import (
     ACTOR_CREATION_TASK,
     ACTOR_TASK,
+    CANCELLED,
+    ENDED_STATES,
     FAILED,
     FINISHED,
     NORMAL_TASK,
@@ -23,15 +27,23 @@ from ftray.base.wire.task_reports import (
     RUNNING,
     SUBMITTED_TO_WORKER,
     Counts,
+    Owner,
     TaskQuery,
     TaskRow,
     error_type_of,
     site_of,
+    task_row,
 )
-from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind
+from ftray.gcs.history.events import FailedTask
+from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.rows import is_listed
+from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind, Table
+from ftray.operations.admin.rows import actor as actor_row
 
-_RANKS = {RUNNING: 0, SUBMITTED_TO_WORKER: 1, FINISHED: 3, FAILED: 3}
+_RANKS = {RUNNING: 0, SUBMITTED_TO_WORKER: 1, FINISHED: 3, FAILED: 3, CANCELLED: 4}
 _PENDING_RANK = 2
+MEAN_RATE_FROM_S = 1.0
+"""The times of a stage are those of its reports, which are too coarse for a shorter one."""
 
 
 def _sent(nodes: Sequence[NodeTasks]) -> Iterable[TaskRow]:
@@ -82,7 +94,16 @@ def merge(nodes: Sequence[NodeTasks], others: Iterable[TaskRow], query: TaskQuer
         if row.task_id not in by_id:
             by_id[row.task_id] = row
             unlisted -= unlisted > 0 and row.type != ACTOR_CREATION_TASK  # a node has probably counted it
-    return sorted(by_id.values(), key=_order)[: query.limit], len(by_id) + unlisted
+    order = (lambda row: (0, row.end_time_ms or math.inf)) if query.oldest_first else _order
+    return sorted(by_id.values(), key=order)[: query.limit], len(by_id) + unlisted
+
+
+def has_task(nodes: Iterable[NodeTasks], task_id: str) -> bool:
+    for node in nodes:
+        owned = (row for x in node.processes if x.answer for row in (*x.answer.rows, *x.answer.sent))
+        if any(row.task_id == task_id for row in (*node.rows, *owned)):
+            return True
+    return False
 
 
 def _order(row: TaskRow) -> tuple[int, int]:
@@ -90,9 +111,9 @@ def _order(row: TaskRow) -> tuple[int, int]:
 
 
 def sort_keys(node: NodeTasks) -> list[list[tuple[int, int]]]:
-    """The sort keys of each list that a node cuts at the query's limit: its failed and finished tasks, and each owner's
+    """The sort keys of each list that a node cuts at the query's limit: its tasks in each ended state, and each owner's
     others."""
-    ended = ([row for row in node.rows if (row.state == FAILED) is failed] for failed in (True, False))
+    ended = ([row for row in node.rows if row.state == state] for state in ENDED_STATES)
     return [list(map(_order, rows)) for rows in (*ended, *(x.answer.rows for x in node.processes if x.answer)) if rows]
 
 
@@ -100,26 +121,26 @@ def _progress(row: TaskRow) -> tuple[int, int]:
     return row.attempt_number, row.end_time_ms or 0
 
 
-def count(nodes: Sequence[NodeTasks], creations: Iterable[TaskRow], job_id: str) -> Counts:
-    """All tasks, or those of one job."""
+def count(nodes: Sequence[NodeTasks], creations: Iterable[TaskRow], job_ids: Collection[str]) -> Counts:
+    """All tasks, or those of some jobs."""
     counts: Counts = Counter()
     for node in nodes:
-        owners = [x.answer.counts for x in node.processes if x.answer is not None and job_id in ("", x.job_id)]
+        owners = [x.answer.counts for x in node.processes if x.answer and (not job_ids or x.job_id in job_ids)]
         for rows in (node.counts, *owners):
             for function, task_type, state, number in rows:
                 counts[function, task_type, state] += number
     for row in (*_sent(nodes), *creations):
-        if job_id in ("", row.job_id):
+        if not job_ids or row.job_id in job_ids:
             counts[row.func_or_class_name, row.type, row.state] += 1
     return +counts
 
 
-def wall_times(nodes: Sequence[NodeTasks], job_id: str) -> dict[str, float]:
-    """By function, the seconds for which all tasks have run so far, or those of one job."""
+def wall_times(nodes: Sequence[NodeTasks], job_ids: Collection[str]) -> dict[str, float]:
+    """By function, the seconds for which all tasks have run so far, or those of some jobs."""
     clocks = {process.worker_id: node.now_s for node in nodes for process in node.processes}
-    parts = [each for node in nodes for each in node.wall_s.items()]
+    parts = [(function, pace.wall_s) for node in nodes for function, pace in node.paces.items()]
     for row in _sent(nodes):
-        if row.start_time_ms and job_id in ("", row.job_id) and (now_s := clocks.get(row.worker_id or "")):
+        if row.start_time_ms and (not job_ids or row.job_id in job_ids) and (now_s := clocks.get(row.worker_id or "")):
             parts.append((row.func_or_class_name, max(0.0, now_s - row.start_time_ms / 1e3)))
     totals: dict[str, float] = {}
     for function, wall_s in parts:
@@ -127,15 +148,18 @@ def wall_times(nodes: Sequence[NodeTasks], job_id: str) -> dict[str, float]:
     return {function: round(wall_s, 3) for function, wall_s in totals.items()}
 
 
-def summary(counts: Counts, wall_s: dict[str, float]) -> dict[str, Any]:
-    """Ray's summary of tasks by function, with their wall times."""
+def summary(nodes: Sequence[NodeTasks], creations: Iterable[TaskRow], job_ids: Collection[str]) -> dict[str, Any]:
+    """Ray's summary of tasks by function, with their wall times and their progress."""
     by_name: dict[str, dict[str, Any]] = {}
     totals: Counter[str] = Counter()
-    for (function, task_type, state), number in sorted(counts.items()):
+    for (function, task_type, state), number in sorted(count(nodes, creations, job_ids).items()):
         entry = by_name.setdefault(function, {"func_or_class_name": function, "type": task_type, "state_counts": {}})
         entry["state_counts"][state] = entry["state_counts"].get(state, 0) + number
-        entry["wall_time_s"] = wall_s.get(function)
         totals[task_type] += number
+    wall_s = wall_times(nodes, job_ids)
+    paces = combined(each for node in nodes for each in node.paces.items())
+    for function, entry in by_name.items():
+        entry |= {"wall_time_s": wall_s.get(function), **_stage(entry["state_counts"], paces.get(function))}
     return {
         "summary": by_name,
         "total_tasks": totals[NORMAL_TASK],
@@ -145,7 +169,33 @@ def summary(counts: Counts, wall_s: dict[str, float]) -> dict[str, Any]:
     }
 
 
-def creation_row(actor: ActorRecord, reason: str) -> TaskRow:
+def _stage(by_state: Mapping[str, int], pace: Pace | None) -> dict[str, Any]:
+    """A function with unfinished tasks has its recent rate, and any other its mean rate."""
+    known = sum(by_state.values())
+    done = by_state.get(FINISHED, 0) + by_state.get(FAILED, 0)
+    unfinished = known - done - by_state.get(CANCELLED, 0)
+    rate = 0.0
+    if pace is not None and unfinished:
+        rate = pace.rate
+    elif pace is not None and done > 1 and pace.last_s - pace.first_s >= MEAN_RATE_FROM_S:
+        rate = done / (pace.last_s - pace.first_s)
+    remaining_s = round(unfinished / rate, 1) if unfinished and rate else None
+    return {
+        "known": known,
+        "done": done,
+        "unfinished": unfinished,
+        "rate_per_s": rate or None,
+        "remaining_s": remaining_s,
+    }
+
+
+def creations(tables: Mapping[Table, Mapping[bytes, Any]]) -> list[TaskRow]:
+    nodes = NodeTable(list(tables.get(Table.NODES, {}).values()))
+    actors = [each for each in tables.get(Table.ACTORS, {}).values() if is_listed(each)]
+    return [_creation_row(each, actor_row(each, nodes)["reason"]) for each in actors]
+
+
+def _creation_row(actor: ActorRecord, reason: str) -> TaskRow:
     """The constructor of an actor's latest incarnation. `reason` is why the actor waits or has died."""
     site = site_of(actor.resources, actor.actor_id, actor.node_id, actor.worker_id, actor.pid)
     name = f"{actor.class_name}.__init__"
@@ -176,33 +226,22 @@ def creation_row(actor: ActorRecord, reason: str) -> TaskRow:
         row.state = PENDING_NODE_ASSIGNMENT
         row.reason = reason
     elif actor.state is ActorState.DEAD and (actor.kind is DeathKind.CREATION_FAILED or not actor.worker_id):
-        row.state = FAILED
+        row.state = CANCELLED if actor.kind is DeathKind.OWNER_DIED else FAILED
         row.error_message = reason
         row.error_type = RAISED if actor.kind is DeathKind.CREATION_FAILED else "ACTOR_DIED"
     return row
 
 
-def remembered_rows(failed: Iterable[dict[str, Any]]) -> Iterator[TaskRow]:
-    """The failed tasks of the cluster's history, which outlive their owners' nodes."""
+def remembered_rows(failed: Iterable[FailedTask]) -> Iterator[TaskRow]:
+    """The failed tasks in the history of an earlier release."""
     for task in failed:
-        error = task["error"]
-        start_s = task["start_s"]
-        yield TaskRow(
-            task["task_id"],
-            task["name"],
-            task["name"],
-            ACTOR_TASK if task["actor_id"] else NORMAL_TASK,
-            FAILED,
-            task["attempts"] - 1,
-            task["job_id"],
-            None,
-            task["actor_id"] or None,
-            task["node_id"] or None,
-            task["worker_id"] or None,
-            task["pid"] or None,
-            start_time_ms=start_s and int(start_s * 1e3),
-            end_time_ms=int(task["end_s"] * 1e3),
-            error_type=error_type_of(error["type"]),
-            exception_type=error["type"],
-            error_message=error["traceback"] or error["message"],
+        site = site_of({}, task.actor_id, task.node_id, task.worker_id, task.pid)
+        owner = Owner(task.job_id.hex(), "", 0, "")
+        work_us = None if task.start_s is None else int((task.end_s - task.start_s) * 1e6)
+        row = task_row(
+            owner, site, task.task_id, task.name, task.name, FAILED, task.attempts - 1, b"", 0.0, task.end_s, work_us
         )
+        row.error_type = error_type_of(task.error.type)
+        row.exception_type = task.error.type
+        row.error_message = task.error.traceback or task.error.message
+        yield row

@@ -18,6 +18,7 @@ from ftray.gcs.state.rows import describe_cause
 from ftray.gcs.state.tables import ActorRecord, NodeRecord, Table, WorkerFailureRecord
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.nodes import read_view
+from ftray.operations.admin.task_records import ask_copies, find_copies
 
 TIMEOUT_S = 3.0
 
@@ -32,7 +33,9 @@ def read_stream(
 ) -> dict[str, Any]:
     """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
     view = read_view(connection, optional=(Table.ACTORS,), timeout_s=TIMEOUT_S)
-    answers = [answer for _, answer in view.ask(GetTaskStream(window_s, period, list(job_ids)))]
+    query = GetTaskStream(window_s, period, list(job_ids))
+    answers = [answer for _, answer in view.ask(query)]
+    answers += [answer for _, answer in ask_copies(view, query, find_copies(view, job_ids, bool(job_ids)))]
     silent = [process for answer in answers for process in answer.silent]
     stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit, period)
     hostnames = {node.node_id.hex(): node.hostname for node in view.records(Table.NODES)}
@@ -81,9 +84,12 @@ def read_attempts(connection: ClusterConnection, task_id: str, owner_node_id: st
     if len(task_id) != 32 or task_id.strip("0123456789abcdef"):
         raise ValueError(f"{task_id!r:.100} is not the full id of a task, which has 32 hexadecimal digits")
     view = read_view(connection, optional=(Table.WORKER_FAILURES,), timeout_s=TIMEOUT_S)
-    rows = [
-        row for _, each in view.only(lambda x: x.startswith(owner_node_id)).ask(ListAttempts(task_id)) for row in each
-    ]
+    query = ListAttempts(task_id)
+    answers = view.only(lambda x: x.startswith(owner_node_id)).ask(query)
+    view = view.without(view.unanswered)
+    copies = find_copies(view, (), with_dropped=True).items()
+    owned = {head: kept for head, its in copies if (kept := [x for x in its if x.node_id.startswith(owner_node_id)])}
+    rows = [row for _, each in answers + ask_copies(view, query, owned) for row in each]
     failures: dict[str, WorkerFailureRecord] = {x.worker_id.hex(): x for x in view.records(Table.WORKER_FAILURES)}
     records: dict[str, NodeRecord] = {x.node_id.hex(): x for x in view.records(Table.NODES)}
     for row in rows:

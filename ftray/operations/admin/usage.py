@@ -12,12 +12,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.base.wire.filters import LIMIT_MAX, check_limit
-from ftray.base.wire.node_queries import GetProcessUsage, ListTasks, UsageSort
+from ftray.base.wire.node_queries import GetProcessUsage, UsageSort
 from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
-from ftray.operations.admin.nodes import Answers, ClusterView, process_rows, read_view
+from ftray.operations.admin.nodes import Answers, process_rows, read_view
 from ftray.operations.admin.rows import Row
 from ftray.operations.admin.state import JOB_ID, ClusterState
+from ftray.operations.admin.task_records import count_tasks
 from ftray.operations.admin.task_rows import wall_times
 
 if TYPE_CHECKING:
@@ -51,7 +52,8 @@ class ClusterUsage:
         )
         answers = view.ask(query)
         measured = _functions(answers)
-        wall_s = self._wall_times(view, query.job_ids) if functions else {}
+        # Wall times come from the tasks' owners, which know the time of every task and call.
+        wall_s = wall_times(count_tasks(view, query.job_ids).answers, query.job_ids) if functions else {}
         by_function: list[Row] = [
             {"name": name, "wall_time_s": wall_s.get(name), **measured.get(name, dict.fromkeys(FUNCTION_KEYS))}
             for name in dict.fromkeys((*measured, *(wall_s if sort == "wall" else ())))
@@ -70,7 +72,7 @@ class ClusterUsage:
         `actor_usage` has the classes whose usage belongs to no single method."""
         found: dict[str, Row] = {}
         if answer["summary"]:
-            query = GetProcessUsage(job_ids=_checked_ids([self._state.driver_of(job_id) or ""]), functions=True)
+            query = GetProcessUsage(job_ids=_checked_ids(self._state.drivers_of(job_id)), functions=True)
             found = _functions(self._view().without(answer["unanswered"]).ask(query))
         for name, entry in answer["summary"].items():
             entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
@@ -98,15 +100,6 @@ class ClusterUsage:
             elif row["state"] in (FINISHED, FAILED) and (used := ended.get((row["node_id"], row["task_id"]))):
                 row |= _function_row(*used)
         return answer
-
-    def _wall_times(self, view: ClusterView, job_ids: Sequence[str]) -> dict[str, float]:
-        """Wall times come from the tasks' owners, which know the time of every task and call."""
-        totals: dict[str, float] = {}
-        for job_id in dict.fromkeys(job_ids or [""]):
-            nodes = [answer for _, answer in view.ask(ListTasks(job_id=job_id))]
-            for name, wall_s in wall_times(nodes, job_id).items():
-                totals[name] = round(totals.get(name, 0.0) + wall_s, 3)
-        return totals
 
 
 def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:

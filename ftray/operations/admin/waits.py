@@ -25,7 +25,7 @@ NODE_TIMEOUT_S = 1.0
 SURVEY_MAX_S = 3.0
 EVENTS_MAX = 20_000
 SUBJECTS_MAX = 100
-_SETTLED = ("FINISHED", "FAILED", "ALIVE", "DEAD", "PARKED", "CREATED", "REMOVED")
+_SETTLED = ("FINISHED", "FAILED", "CANCELLED", "ALIVE", "DEAD", "PARKED", "CREATED", "REMOVED")
 
 
 def unsettled(kind: str, rows: Iterable[Row]) -> list[Row]:

@@ -14,6 +14,7 @@ _READ = (
     "/api/history",
     "/api/incidents",
     "/api/incidents/{id}",
+    "/api/job_tasks/{id:path}",
     "/api/jobs",
     "/api/jobs/",
     "/api/jobs/{id:path}",

@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from ftray.base.ids import HEAD_RESOURCE
 from ftray.base.wire.domains import domain_of
 from ftray.base.wire.node_queries import WriteJobLog
 from ftray.base.wire.placement import is_driver_node
@@ -28,14 +29,27 @@ TAIL_BYTES = 8 << 10
 
 
 def choose_copies(nodes: Iterable[NodeRecord], own: NodeRecord, kept: Sequence[NodeRecord]) -> list[NodeRecord]:
-    """Completes `kept` to `COPIES` nodes."""
+    """Completes `kept` to `COPIES` nodes. It adds a head if there is none, whose copy outlives a restart."""
     live = {x.node_id: x for x in nodes if x.state is NodeState.ALIVE and not is_driver_node(x.labels)}
     domains = Domains()
     taken = [each.node_id for each in (own, *kept)]
     for node in (*live.values(), own, *kept):
         domains.add(node.node_id, domain_of(node.endpoint, node.labels, node.resources))
-    able = (x for x, node in live.items() if x not in taken and not node.draining)
-    return [*kept, *(live[x] for x in domains.rank(able, taken, own.node_id, max(0, COPIES - len(kept))))]
+    able = [x for x, node in live.items() if x not in taken and not node.draining]
+    added = []
+    if not _has_head((own, *kept)):
+        added = domains.rank((x for x in able if _has_head([live[x]])), taken, own.node_id, 1)
+    others = (x for x in able if x not in added)
+    added += domains.rank(others, taken + added, own.node_id, max(0, COPIES - len(kept) - len(added)))
+    return [*kept, *(live[x] for x in added)]
+
+
+def lacks_copies(own: NodeRecord, copies: Sequence[NodeRecord]) -> bool:
+    return len(copies) < COPIES or not _has_head((own, *copies))
+
+
+def _has_head(nodes: Iterable[NodeRecord]) -> bool:
+    return any(HEAD_RESOURCE in node.resources for node in nodes)
 
 
 class OutputWriter:

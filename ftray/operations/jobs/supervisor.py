@@ -41,7 +41,7 @@ from ftray.operations.admin.job_records import Attempt, Job, LogTail, Outcome, S
 from ftray.operations.admin.jobs import JobTable, now_ms
 from ftray.operations.jobs import uv_wrapper
 from ftray.operations.jobs.entrypoint import Entrypoint, node_variables, variables_for
-from ftray.operations.jobs.output import COPIES, OutputWriter, choose_copies
+from ftray.operations.jobs.output import OutputWriter, choose_copies, lacks_copies
 from ftray.operations.jobs.requests import resources_of
 from ftray.runtime_env import decode
 
@@ -178,6 +178,7 @@ class _Supervision:
         name = job.log_name(self._incarnation)
         writer = OutputWriter(self._connection, name, self._runtime.raylet_endpoint, copies, self._on_copy_lost)
         attempt = self._retry_until_leader(partial(self._record_attempt, None, copies))
+        own = self._retry_until_leader(partial(self._connection.read, Table.NODES, self._runtime.node_id))
         if job.attempts:
             note = f"\n[ftray: restart {len(job.attempts)} of the job, because {records.loss_of(self._actor)}]\n"
             writer.write(note.encode())
@@ -204,8 +205,8 @@ class _Supervision:
                 stopped = True
                 grace_s = self._grace_s
                 entrypoint.stop(grace_s)
-            self._wait(COPY_RETRY_S if len(copies) < COPIES else None)
-            if len(copies) < COPIES and not (self._stop_requested or ended.is_set()):
+            self._wait(COPY_RETRY_S if lacks_copies(own, copies) else None)
+            if lacks_copies(own, copies) and not (self._stop_requested or ended.is_set()):
                 try:
                     attempt = self._record_attempt(attempt, copies)
                 except GcsUnavailableError:

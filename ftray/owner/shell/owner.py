@@ -323,7 +323,8 @@ class Owner:
         objects = self.recovery.on_node_dead(node_id, why)
         self.failures.fatal.on_node_dead(message)
         self.failures.on_node_dead(node_id, why)
-        lost = self.failures.interrupted.pop(node_id, 0), objects, self.actors.on_node_dead(node_id, why)
+        actors = self.actors.on_node_dead(node_id, why)
+        lost = self.task_manager.history.on_node_dead(node_id), objects, actors
         self.task_manager.costs.saw_loss |= any(lost) or not message.routine
         log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
         self.runtime.features.on_node_dead(node_id, why)
@@ -348,7 +349,7 @@ class Owner:
         self.run_effects()
         if self.leases.throttled_names or runtime.state.dispatcher.backpressure.held:
             self.leases.report_throttled()
-        self.task_manager.costs.tick()
+        self.task_manager.log.tick()
         return is_busy or runtime.state.tasks.waiting > 0
 
     # --- the rest of `Shell` ------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
+from itertools import chain, islice, repeat
 from typing import Any
 
 from msgspec import Struct
@@ -83,7 +84,7 @@ class ActorCalls:
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
         "waiting", "worker_id", "busy_since_s", "cut_off", "permit", "_permit_number", "_permit_call", "charges",
-        "_process", "latest_id", "is_detached",
+        "_process", "latest_id", "is_detached", "concurrency", "replies_s",
     )  # fmt: skip
 
     def __init__(
@@ -103,6 +104,9 @@ class ActorCalls:
         """The site of the linked incarnation, for the task log."""
         self.busy_since_s = 0.0
         """A Unix time before which no call in flight has started, for the job's cost."""
+        self.concurrency = 1
+        self.replies_s: list[float] = []
+        """The times of the latest replies, one for each call that may run. Each has let a queued call start."""
         self.link: Any = None
         self.linked = -1
         """The incarnation that the link leads to. The link may still be open when the next one is alive."""
@@ -158,6 +162,16 @@ class ActorCalls:
     def advances(self) -> bool:
         """Whether a call runs, or will once the actor has started."""
         return bool(self.inflight) or not self.queue or self.queue[0].state is not WAITING
+
+    def on_replies(self, times_s: list[float]) -> None:
+        self.replies_s += times_s
+        del self.replies_s[: -self.concurrency]
+
+    def started(self) -> list[tuple[TaskRecord, float]]:
+        """The calls that probably run, each with an estimate of the Unix time at which it began."""
+        slots_s = chain(repeat(0.0, self.concurrency - len(self.replies_s)), self.replies_s)
+        calls = islice(self.inflight.values(), self.concurrency)
+        return [(call, max(call.created_s, self.busy_since_s, slot_s)) for call, slot_s in zip(calls, slots_s)]
 
     # --- sending -----------------------------------------------------------------------------------------------------
 

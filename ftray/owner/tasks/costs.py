@@ -55,6 +55,8 @@ class CostLedger:
         self.parent_id = b""
         """The task that runs in this process, if its owner takes its nested time."""
         self._useful_us = self._repeated_us = self._nested_us = 0
+        self.saved_us = 0
+        """The useful time that checkpoints keep, so that a restart of the job does not repeat it."""
 
     # --- running attempts ---------------------------------------------------------------------------------------------
 
@@ -83,7 +85,12 @@ class CostLedger:
         work = Work(task.parent_id, attempt.ran_us(start_ms, now_ms), attempt.nested_us)
         attempt.saved_us += work.own_us
         attempt.nested_us = 0
+        self._add_kept(task, work)
+
+    def _add_kept(self, task: TaskRecord, work: Work) -> None:
         self.add(work, useful=not task.rerun)
+        if task.function.is_checkpointed and not task.rerun:
+            self.saved_us += work.own_us + work.nested_us
 
     def _record(self, place: Place, task: TaskRecord) -> Attempt:
         return self.attempts.setdefault((task.task_id, task.attempt), Attempt(place))
@@ -121,7 +128,8 @@ class CostLedger:
         """Corrects the count of a finished attempt that is a rerun, or that may have a record."""
         if task.rerun or (task.task_id, task.attempt) in self.attempts:
             self._add_useful(task.parent_id, -work_us)
-            self.add(self.ended(task, work_us), useful=not task.rerun)
+            self.saved_us -= work_us * task.function.is_checkpointed
+            self._add_kept(task, self.ended(task, work_us))
 
     def _add_useful(self, parent_id: bytes, time_us: int) -> None:
         if parent_id and parent_id == self.parent_id:
@@ -145,9 +153,8 @@ class CostLedger:
         self._repeated_us = 0
         return taken
 
-    def take(self) -> tuple[int, int]:
-        """The useful and the repeated time, for the node."""
-        taken = (self._useful_us, self._repeated_us)
-        self._useful_us = 0
-        self._repeated_us = 0
+    def take(self) -> tuple[int, int, int]:
+        """The useful, the repeated and the saved time, for the node."""
+        taken = (self._useful_us, self._repeated_us, self.saved_us)
+        self._useful_us = self._repeated_us = self.saved_us = 0
         return taken

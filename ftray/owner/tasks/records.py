@@ -29,8 +29,8 @@ class FunctionInfo:
     """The identity of a remote function or method, and the measurements of its tasks in this process."""
 
     __slots__ = (
-        "captured_ids", "export", "first_site", "function_id", "heap_bytes", "mean_us", "name", "output_bytes",
-        "own_name",
+        "captured_ids", "export", "first_site", "function_id", "heap_bytes", "is_checkpointed", "mean_us", "name",
+        "output_bytes", "own_name",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, own_name: str, given_name: str = "") -> None:
@@ -50,6 +50,8 @@ class FunctionInfo:
         """The expected size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
         """The memory estimate by which the function's tasks are admitted; 0 if they need too little to matter."""
+        self.is_checkpointed = False
+        """Whether a restarted job reuses the function's results."""
 
     def measured_separately(self, given_name: str) -> FunctionInfo:
         """Returns the same function under another name, without measurements."""

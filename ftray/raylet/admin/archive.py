@@ -2,12 +2,14 @@
 
 Role: shell, under the reactor's lock. It has no timer of its own: the node's periodic cleanup calls `tick`.
 
-Rule: the private nodes of drivers run no tasks, and are left out.
+Rule: of a driver's private node, which has no workers, only the tasks are kept.
 """
 
 from __future__ import annotations
 
+import math
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -22,9 +24,12 @@ from ftray.base.wire.node_queries import FollowArchive, ListArchivedLogs, ReadAr
 from ftray.base.wire.placement import is_driver_node
 from ftray.base.wire.queries import tool_query
 from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.task_records import Kind
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord
 from ftray.raylet.admin.archive_store import ArchiveStore
+from ftray.raylet.admin.task_copies import TaskCopies
+from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import Peer
@@ -34,12 +39,15 @@ DIALS_PER_TICK = 200
 REDIAL = Backoff(1_000.0, 30_000.0)
 SILENCE_MS = 30_000.0
 """A node sends a sample far more often. The head sends nothing, so it would never notice a broken link otherwise."""
+LINGER_MS = 2_000.0
+"""The news that a node has left may overtake its last tasks."""
 FILES_LISTED_MAX = 20_000
 
 
 class _Source(msgspec.Struct, eq=False):
     node_id: str
     endpoint: str
+    only_tasks: bool
     link: Link | None = None
     due_ms: float = 0.0
     """When to dial, also if there is a link."""
@@ -48,16 +56,20 @@ class _Source(msgspec.Struct, eq=False):
 
 
 class Archive(FailsAlone):
-    def __init__(self, reactor: Reactor, info: NodeInfo) -> None:
+    def __init__(self, reactor: Reactor, info: NodeInfo, own_tasks: TaskStore, copies: TaskCopies | None) -> None:
         self._reactor = reactor
+        self._own_tasks = own_tasks
+        self._own_sent: dict[Kind, int] = {}
+        self._copies = copies
         self._info = info
         self._store = ArchiveStore(min(TOTAL_BYTES_MAX, archive_memory_bytes(info.memory_bytes)))
         self._sources: dict[str, _Source] = {}
         self._dials_left = DIALS_PER_TICK
 
     def on_joined(self, record: NodeRecord) -> None:
-        if self._info.head and not is_driver_node(record.labels):
-            source = self._sources[record.node_id.hex()] = _Source(record.node_id.hex(), record.endpoint)
+        if self._info.head:
+            node_id = record.node_id.hex()
+            source = self._sources[node_id] = _Source(node_id, record.endpoint, is_driver_node(record.labels))
             if self._dials_left:
                 self._dial(source, self._reactor.now_ms())
 
@@ -67,9 +79,19 @@ class Archive(FailsAlone):
 
     def _drop(self, node_id: str, why: str) -> None:
         if (source := self._sources.pop(node_id, None)) is not None and source.link is not None:
-            source.link.close(why)
+            source.only_tasks = True
+            self._reactor.call_later(LINGER_MS, partial(source.link.close, why))
+
+    def flush(self) -> None:
+        """Copies the tasks of this head's own node."""
+        if self._copies is not None:
+            self._copies.add(self._info.node_id.hex(), list(self._own_tasks.following(self._own_sent, math.inf)))
+
+    def is_flushed(self) -> bool:
+        return self._copies is None or not self._copies.unwritten_bytes
 
     def tick(self) -> None:
+        self.flush()
         if not self._info.head:
             for node_id in list(self._sources):
                 self._drop(node_id, "this node is no longer a head")
@@ -90,7 +112,9 @@ class Archive(FailsAlone):
         except (OSError, ValueError):
             return
         link.tag = source
-        link.send(tool_query(1, self._store.known(source.node_id)))
+        link.send(
+            tool_query(1, FollowArchive(with_logs=False) if source.only_tasks else self._store.known(source.node_id))
+        )
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         source: _Source = link.tag
@@ -99,9 +123,13 @@ class Archive(FailsAlone):
         if message.error:
             raise ProtocolError(f"the node gives no copies of its logs and samples: {message.error:.200}")
         try:
-            self._store.add(source.node_id, FollowArchive.decode_answer(bytes(payload)), system.wall_time())
+            update = FollowArchive.decode_answer(bytes(payload))
+            if not source.only_tasks:
+                self._store.add(source.node_id, update, system.wall_time())
         except ValueError as error:
             raise ProtocolError(f"an invalid copy of logs and samples: {error}") from None
+        if self._copies is not None:
+            self._copies.add(source.node_id, update.tasks)
         source.due_ms = self._reactor.now_ms() + SILENCE_MS
         source.dials = 0
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import logging
-import os
 import re
 from collections.abc import Callable, Sequence, Set
 from functools import partial
@@ -26,7 +25,6 @@ from ftray.raylet.admin.node_calls import ask_node
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.raylet.scheduling.budgets import job_log_disk_bytes
 from ftray.raylet.scheduling.draining import Effect, NodeContents
 
 if TYPE_CHECKING:
@@ -38,7 +36,34 @@ log = logging.getLogger("ftray.raylet")
 A = TypeVar("A")
 
 TIMEOUT_S = 5.0
+EXPIRY_PERIOD_S = 3_600.0
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9]{1,10}")
+
+
+class LogFolder:
+    """Runs the work on a folder's `files` in a thread, one piece at a time. The first finds what the folder has."""
+
+    def __init__(self, services: Services, path: str, logs_max: int, total_bytes_max: int) -> None:
+        self._services = services
+        self.files = JobLogFiles(path, logs_max, total_bytes_max)
+        self._busy = trio.StrictFIFOLock()
+        self._expired_s: float | None = None
+
+    async def use(self, work: Callable[[], A]) -> A:
+        async with self._busy:
+            return await self._services.in_thread_when_possible(self._run, work)
+
+    def reply(self, query: Query[NodeQuery[A]], work: Callable[[], A], context: str) -> None:
+        query.reply_from_thread(self._services, self._busy, partial(self._run, work), context)
+
+    def _run(self, work: Callable[[], A]) -> A:
+        now_s = system.wall_time()
+        if self._expired_s is None:
+            self.files.load()
+        if self._expired_s is None or now_s >= self._expired_s + EXPIRY_PERIOD_S:
+            self._expired_s = now_s
+            self.files.expire(now_s)
+        return work()
 
 
 class JobLogQueries:
@@ -52,14 +77,16 @@ class JobLogQueries:
         self._info = info
         self._status = status
         self._gcs = gcs
-        size_bytes_max = TOTAL_BYTES_MAX
-        with contextlib.suppress(OSError):
-            if disk_bytes := system.disk_bytes(info.session_dir):
-                size_bytes_max = min(size_bytes_max, job_log_disk_bytes(disk_bytes))
-        self._files = JobLogFiles(os.path.join(info.session_dir, "logs", "jobs"), LOGS_MAX, size_bytes_max)
-        self._busy = trio.StrictFIFOLock()
+        self._folder = LogFolder(services, f"{info.records_dir}/jobs", LOGS_MAX, TOTAL_BYTES_MAX)
+        self._files = self._folder.files
         self._unsent: int | None = None
         """During a drain: how many logs are yet to be handed over."""
+        if info.head and info.address:  # A drain counts the logs that the folder had at the start.
+            services.start(self._load)
+
+    async def _load(self) -> None:
+        with contextlib.suppress(OSError):  # Queries report it.
+            await self._folder.use(lambda: None)
 
     def remaining(self, here: NodeContents, ending_jobs: Set[bytes]) -> NodeContents:
         return here._replace(job_logs=len(self._files) if self._unsent is None else self._unsent)
@@ -76,7 +103,7 @@ class JobLogQueries:
 
         for head in heads:
             try:
-                offer = OfferJobLogs(await self._use_files(self._files.ranges))
+                offer = OfferJobLogs(await self._folder.use(self._files.ranges))
                 wanted = await ask_node(self._reactor, self._services, head, offer, TIMEOUT_S)
                 for number, (name, ranges) in enumerate(wanted.items()):
                     self._unsent = len(wanted) - number
@@ -91,16 +118,12 @@ class JobLogQueries:
         from ftray.base.wire.node_queries import WriteJobLog
 
         while start < end:
-            offset, data, _ = await self._use_files(partial(self._files.read, name, start))
+            offset, data, _ = await self._folder.use(partial(self._files.read, name, start))
             if not data or offset >= end:  # It has been deleted meanwhile.
                 return
             query = WriteJobLog(name, offset, data[: end - offset])
             await ask_node(self._reactor, self._services, head, query, TIMEOUT_S)
             start = offset + len(data)
-
-    async def _use_files(self, work: Callable[[], A]) -> A:
-        async with self._busy:
-            return await self._services.in_thread_when_possible(work)
 
     def on_offer(self, query: Query[OfferJobLogs]) -> None:
         if self._status.draining:
@@ -135,8 +158,7 @@ class JobLogQueries:
         self._run(query, lambda: self._files.delete(query.arguments.names))
 
     def _run(self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
-        context = "the job's log is not accessible on this node: "
-        query.reply_from_thread(self._services, self._busy, work, context)
+        self._folder.reply(query, work, "the job's log is not accessible on this node: ")
 
 
 def _check_name(name: str) -> None:

@@ -34,37 +34,37 @@ class TaskQueries:
     def __init__(self, node: NodeParts, router: Router[Client], costs: JobCosts) -> None:
         self._node = node
         self._costs = costs
-        self.store = TaskStore(node.reactor.config.task_events_max, node.clients.by_id)
+        self.store = TaskStore(node.reactor.config.task_events_max)
         router.register_with_payload(ReportTasks, self._on_report)
 
     def _on_report(self, client: Client, message: ReportTasks, payload: bytes) -> None:
         report = decode_payload(_decode_report, message, payload)
-        self.store.on_report(client.worker_id, report)
+        if client.job_id:
+            self.store.on_report(client.job_id.hex(), client.worker_id, report, system.wall_time())
         self._costs.on_report(client.job_id, report)
+
+    def on_client_gone(self, client: Client) -> None:
+        self.store.on_owner_gone(client.job_id.hex(), client.worker_id, system.wall_time())
 
     def on_tasks(self, query: Query[ListTasks]) -> None:
         from ftray.base.wire.node_queries import NodeTasks
 
         asked = query.arguments
-        asked.check()
-        clients = dict(self._node.clients.by_id)
+        connected = self._node.clients.by_id
 
         @query.later
         def reply(replies: list[Reply[ProcessTasks]]) -> None:
-            rows, total = self.store.select(asked)
+            now_s = system.wall_time()
+            rows, total = self.store.rows(asked.job_ids).select(asked)
+            replies = [each for each in replies if each.worker_id in connected]  # The store has all of the others.
             answered = {each.worker_id for each in replies if each.payload is not None}
-            processes = [
-                self._owner_tasks(each, clients[each.worker_id])
-                for each in replies
-                if each.worker_id in self._node.clients.by_id or each.payload is not None
-            ]
-            counts = count_rows(self.store.counts(asked.job_id, without=answered))
-            wall_s = {} if asked.limit else self.store.wall_times(asked.job_id)
-            query.reply(NodeTasks(processes, rows, total, counts, wall_s, system.wall_time()))
+            processes = [self._owner_tasks(each, connected[each.worker_id]) for each in replies]
+            counts = [] if asked.limit else count_rows(self.store.counts(asked.job_ids, without=answered))
+            paces = {} if asked.limit else self.store.paces(asked.job_ids, now_s)
+            query.reply(NodeTasks(processes, rows, total, counts, paces, now_s))
 
-        self._node.queries.ask(
-            clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply
-        )
+        selection = ListOwnedTasks(asked.filters, asked.limit, asked.prefix, asked.search, asked.searches_text)
+        self._node.queries.ask(connected.values(), selection, REPLY_MS, reply)
 
     def _owner_tasks(self, reply: Reply[ProcessTasks], client: Client) -> OwnerTasks:
         from ftray.base.wire.node_queries import OwnerTasks
@@ -75,7 +75,7 @@ class TaskQueries:
         return OwnerTasks(**reply.describe(is_actor), job_id=client.job_id.hex(), answer=answer)
 
     def on_attempts(self, query: Query[ListAttempts]) -> None:
-        query.reply(self.store.attempts(query.arguments.task_id))
+        query.reply(self.store.rows().attempts_of(query.arguments.task_id))
 
     def collect(self, job_id: bytes, then: Callable[[bytes], None]) -> None:
         """Gets the last reports of the workers that have submitted tasks for a job, before `then` kills them."""

@@ -1,131 +1,188 @@
-"""The ended tasks of this node's owners, which stay after the owners have exited.
+"""This node's parts of the records of jobs (`wire/task_records.py`), which stay after their owners have exited.
 
-Role: pure. Rows are bounded, and the oldest go first. Failed tasks have a bound of their own, so that successes never
-displace them. Counts cover all tasks, also those whose rows are gone.
+Role: pure. Rows are bounded for all jobs together, and the oldest go first. Every change has a number, by which each
+head follows the store at its own speed. A head that falls behind skips the rows that are gone.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
-from collections.abc import Container
+from collections import Counter, deque
+from collections.abc import Collection, Container, Iterator
+from itertools import takewhile
 
 import msgspec
 
+from ftray.base.wire.task_records import (
+    FRAME_BYTES,
+    ROW_KINDS,
+    Kind,
+    Pace,
+    Piece,
+    Rows,
+    Stage,
+    Summary,
+    add_rows,
+    combined,
+)
 from ftray.base.wire.task_reports import (
-    FINISHED,
+    CANCELLED,
+    FAILED,
     FINISHED_FACTOR,
+    NAMES_MAX,
     OTHER_NAMES,
-    AttemptRow,
+    PENDING_NODE_ASSIGNMENT,
     CountRows,
     Counts,
-    FinishedTasks,
-    Selection,
-    TaskQuery,
     TaskReport,
-    TaskRow,
     add_count,
+    count_rows,
 )
 
-OWNERS_MAX = 2_000
-"""Beyond this, the counts of the oldest exited owners are merged, and no longer belong to a job."""
-WALL_TIMES_MAX = 10_000
-"""Beyond this, the times of the functions that have not run for longest are merged, and no longer belong to a job."""
-_decode_finished = msgspec.msgpack.Decoder(FinishedTasks).decode
+PARTS_MAX = 2_000
+"""Beyond this, the counts of the oldest parts without owners are merged, and no longer belong to a job."""
+_encode = msgspec.msgpack.encode
+
+
+class _Part:
+    def __init__(self, job_id: str) -> None:
+        self.job_id = job_id
+        self.by_owner: dict[bytes, CountRows] = {}
+        self.of_exited: Counts = Counter()
+        self.stages: dict[str, Stage] = {}
+        self.ends: Counter[Kind] = Counter()
+        """The length of each log."""
+        self.dropped: dict[str, int] = {}
+        self.change = 0
+        self.changed_s = 0.0
+        self.encoded: Piece | None = None
+        """The summary, if it has not changed since a head got it."""
+
+    def counts(self, without: Container[bytes] = ()) -> CountRows:
+        owners = (row for owner_id, rows in self.by_owner.items() if owner_id not in without for row in rows)
+        return [*count_rows(self.of_exited), *owners]
+
+    def add_times(self, function: str, count: int, wall_us: int, now_s: float) -> None:
+        has_room = function in self.stages or len(self.stages) < NAMES_MAX
+        self.stages.setdefault(function if has_room else OTHER_NAMES, Stage()).add(count, wall_us, now_s)
+
+    def piece(self, kind: Kind, count: int, data: bytes) -> Piece:
+        piece = Piece(self.job_id, kind, self.ends[kind], count, self.changed_s, data)
+        self.ends[kind] += FRAME_BYTES + len(data)
+        return piece
+
+    def summary(self) -> Piece:
+        if self.encoded is None:
+            counts: Counts = Counter()
+            add_rows(counts, self.counts(), {})
+            summary = Summary(self.changed_s, count_rows(counts), self.stages, self.dropped, bool(self.by_owner))
+            self.encoded = self.piece("summary", 0, _encode(summary))
+        return self.encoded
 
 
 class TaskStore:
-    """`connected` has the ids of the owners that still run."""
+    def __init__(self, rows_max: int) -> None:
+        self._limits = dict.fromkeys(ROW_KINDS, rows_max) | {"first": PARTS_MAX, "finished": rows_max * FINISHED_FACTOR}
+        self._pieces: dict[Kind, deque[tuple[int, Piece]]] = {kind: deque() for kind in ROW_KINDS}
+        """Each with the number of its change."""
+        self._row_counts: Counter[Kind] = Counter()
+        self._parts: dict[str, _Part] = {}
+        """In the order of their last changes."""
+        self._merged = _Part("")
+        self._changes = 0
 
-    def __init__(self, failed_max: int, connected: Container[bytes]) -> None:
-        self._connected = connected
-        self._finished: deque[tuple[int, bytes]] = deque()
-        """Counts and encoded `FinishedTasks`, oldest first."""
-        self._finished_count = 0
-        self._finished_max = failed_max * FINISHED_FACTOR
-        self._failed: deque[TaskRow] = deque(maxlen=failed_max)
-        self._attempts: deque[tuple[str, AttemptRow]] = deque(maxlen=failed_max)
-        """Each with its job."""
-        self._wall_us: OrderedDict[tuple[str, str], int] = OrderedDict()
-        """By job and function."""
-        self._merged_wall_us = 0
-        self._by_owner: OrderedDict[bytes, tuple[str, CountRows]] = OrderedDict()
-        self._merged: Counts = Counter()
-
-    def on_report(self, owner_id: bytes, report: TaskReport) -> None:
-        self._failed += report.failed
-        self._attempts += [(report.job_id, row) for row in report.attempts]
-        for function, wall_us in report.wall_us.items():
-            self._wall_us[report.job_id, function] = self._wall_us.pop((report.job_id, function), 0) + wall_us
-            if len(self._wall_us) > WALL_TIMES_MAX:
-                self._merged_wall_us += self._wall_us.popitem(last=False)[1]
+    def on_report(self, job_id: str, owner_id: bytes, report: TaskReport, now_s: float) -> None:
+        part = self._parts.get(job_id) or _Part(job_id)
+        part.changed_s = now_s
+        part.by_owner[owner_id] = report.counts
+        self._on_changed(part)
+        for function, (count, wall_us) in report.times.items():
+            part.add_times(function, count, wall_us, now_s)
+        failed = [row for row in report.failed if row.state == FAILED]
+        first = [] if part.ends["first"] else [row for row in failed if row.error_type != "TASK_CANCELLED"][:1]
+        by_kind: dict[Kind, Collection[object]] = {
+            "first": first,
+            "failed": [row for row in failed if not first or row is not first[0]],
+            "cancelled": [row for row in report.failed if row.state != FAILED],
+            "attempts": report.attempts,
+        }
+        for kind, rows in by_kind.items():
+            if rows:
+                self._append(part.piece(kind, len(rows), _encode(rows)))
         if report.finished_count:
-            self._finished.append((report.finished_count, report.finished))
-            self._finished_count += report.finished_count
-            while self._finished and self._finished_count - self._finished[0][0] >= self._finished_max:
-                self._finished_count -= self._finished.popleft()[0]
-        self._by_owner[owner_id] = (report.job_id, report.counts)
-        if len(self._by_owner) > OWNERS_MAX:
-            oldest = next((each for each in self._by_owner if each not in self._connected), None)
-            for row in self._by_owner.pop(oldest)[1] if oldest is not None else ():
-                add_count(self._merged, *row)
+            self._append(part.piece("finished", report.finished_count, report.finished))
+        if len(self._parts) > PARTS_MAX:
+            self._merge_oldest()
 
-    def select(self, query: TaskQuery) -> tuple[list[TaskRow], int]:
-        """The newest `query.limit` matching failed tasks, as many finished ones, and the number of all that match."""
-        failed = Selection(query)
-        finished = Selection(query)
-        if not query.limit and finished.takes_all:
-            return [], len(self._failed) + self._finished_count
-        failed.add_rows(reversed(self._failed))
-        for count, encoded in reversed(self._finished):
-            if finished.takes_all and not finished.room:
-                finished.total += count
-            else:
-                tasks = _decode_finished(encoded)
-                finished.add(range(count)[::-1], reversed(tasks.task_ids), reversed(tasks.kind_indices), tasks.row)
-        return failed.rows + finished.rows, failed.total + finished.total
+    def on_owner_gone(self, job_id: str, owner_id: bytes, now_s: float) -> None:
+        """The tasks that a killed owner had not finished have ended with it."""
+        if (part := self._parts.get(job_id)) is not None and owner_id in part.by_owner:
+            for function, task_type, state, count in part.by_owner.pop(owner_id):
+                state = CANCELLED if state == PENDING_NODE_ASSIGNMENT else state
+                add_count(part.of_exited, function, task_type, state, count)
+            part.changed_s = now_s
+            self._on_changed(part)
 
-    def attempts(self, task_id: str) -> list[AttemptRow]:
-        """The reported attempts of a task, and those that finished it as any other task is finished."""
-        found = [row for _, row in self._attempts if row.task_id == task_id]
-        reported = {row.attempt_number for row in found}
-        wanted = bytes.fromhex(task_id)
-        for tasks in (_decode_finished(encoded) for _, encoded in self._finished if wanted in encoded):
-            rows = (tasks.row(index) for index, each in enumerate(tasks.task_ids) if each == wanted)
-            found += [
-                AttemptRow(
-                    task_id,
-                    row.name,
-                    row.attempt_number,
-                    FINISHED,
-                    "",
-                    row.node_id or "",
-                    row.worker_id or "",
-                    row.worker_pid or 0,
-                    row.start_time_ms or 0,
-                    row.end_time_ms or 0,
-                )
-                for row in rows
-                if row.attempt_number not in reported
-            ]
-        return found
+    def _on_changed(self, part: _Part) -> None:
+        self._changes += 1
+        part.change = self._changes
+        part.encoded = None
+        self._parts.pop(part.job_id, None)
+        self._parts[part.job_id] = part
 
-    def snapshot(self) -> tuple[list[bytes], list[TaskRow], list[tuple[str, AttemptRow]]]:
-        """For another thread: the encoded finished tasks, newest first, the failed ones, and the attempts."""
-        return [encoded for _, encoded in reversed(self._finished)], list(self._failed), list(self._attempts)
+    def _append(self, piece: Piece) -> None:
+        kind = piece.kind
+        pieces = self._pieces[kind]
+        pieces.append((self._changes, piece))
+        self._row_counts[kind] += piece.count
+        while pieces and self._row_counts[kind] - pieces[0][1].count >= self._limits[kind]:
+            _, oldest = pieces.popleft()
+            self._row_counts[kind] -= oldest.count
+            if (part := self._parts.get(oldest.job_id)) is not None:
+                part.dropped[kind] = oldest.offset + 1
+                self._on_changed(part)
 
-    def wall_times(self, job_id: str = "") -> dict[str, float]:
-        """By function, the seconds for which the ended tasks of one job or of all have run."""
-        found = {OTHER_NAMES: self._merged_wall_us / 1e6} if self._merged_wall_us and not job_id else {}
-        for (job, function), wall_us in self._wall_us.items():
-            if job_id in ("", job):
-                found[function] = found.get(function, 0.0) + wall_us / 1e6
-        return found
+    def _merge_oldest(self) -> None:
+        if (part := next((each for each in self._parts.values() if not each.by_owner), None)) is not None:
+            del self._parts[part.job_id]
+            for row in part.counts():
+                add_count(self._merged.of_exited, *row)
+            for function, stage in part.stages.items():
+                self._merged.add_times(function, stage.ended, stage.wall_us, stage.last_s)
 
-    def counts(self, job_id: str = "", without: Container[bytes] = ()) -> Counts:
-        """The ended tasks of one job or of all, except those of the owners in `without`."""
-        counts = Counter() if job_id else self._merged.copy()
-        for owner_id, (job, rows) in self._by_owner.items():
-            if owner_id not in without and job_id in ("", job):
-                for row in rows:
-                    add_count(counts, *row)
+    # --- readers. Without `job_ids` they cover all jobs ---------------------------------------------------------------
+
+    def rows(self, job_ids: Collection[str] = ()) -> Rows:
+        by_kind = self._pieces.items()
+        return Rows({kind: [x for _, x in pieces if not job_ids or x.job_id in job_ids] for kind, pieces in by_kind})
+
+    def counts(self, job_ids: Collection[str], without: Container[bytes]) -> Counts:
+        """All tasks, except those of the owners in `without`."""
+        counts: Counts = Counter()
+        for part in self._parts_of(job_ids):
+            add_rows(counts, part.counts(without), {})
         return counts
+
+    def paces(self, job_ids: Collection[str], now_s: float) -> dict[str, Pace]:
+        return combined((name, x.pace(now_s)) for part in self._parts_of(job_ids) for name, x in part.stages.items())
+
+    def _parts_of(self, job_ids: Collection[str]) -> list[_Part]:
+        if job_ids:
+            return [self._parts[each] for each in set(job_ids) & self._parts.keys()]
+        return [self._merged, *self._parts.values()]
+
+    def following(self, sent: dict[Kind, int], size_bytes_max: float) -> Iterator[Piece]:
+        """What has changed after the numbers in `sent`, which are advanced. It ends once the size is exceeded."""
+        parts = takewhile(lambda part: part.change > sent.get("summary", 0), reversed(self._parts.values()))
+        due: list[tuple[int, Piece]] = [(part.change, part.summary()) for part in parts][::-1]
+        for kind, pieces in self._pieces.items():
+            due += reversed(_after(pieces, sent.get(kind, 0)))
+        for change, piece in due:
+            if size_bytes_max <= 0:
+                return
+            size_bytes_max -= len(piece.data)
+            sent[piece.kind] = change
+            yield piece
+
+
+def _after(pieces: deque[tuple[int, Piece]], change: int) -> list[tuple[int, Piece]]:
+    return list(takewhile(lambda each: each[0] > change, reversed(pieces)))

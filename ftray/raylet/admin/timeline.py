@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections import deque
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -18,7 +17,7 @@ from ftray.base import system
 from ftray.base.wire.messages import ReportTimeline
 from ftray.base.wire.process_queries import ListSpans
 from ftray.base.wire.router import Router, decode_payload
-from ftray.base.wire.task_reports import AttemptRow, TaskRow
+from ftray.base.wire.task_records import Rows
 from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.clients import Client
@@ -80,33 +79,27 @@ class Timeline:
     def on_stream(self, query: Query[GetTaskStream]) -> None:
         from ftray.base.wire.task_stream import Stream  # Few nodes need it.
 
-        since_s, until_s = query.arguments.period or (system.wall_time() - query.arguments.window_s, inf)
-        stream = Stream(since_s, until_s, query.arguments.job_ids)
+        stream = Stream(*query.arguments.times(system.wall_time()))
+        job_ids = query.arguments.job_ids
+
+        def is_wanted(job_id: bytes) -> bool:
+            return job_id.hex() in job_ids if job_ids else bool(job_id)
 
         @query.later
         def on_replies(replies: list[Reply[Spans]]) -> None:
-            pauses = [(pid, span) for job_id, pid, span in self._pauses if stream.has_job(job_id.hex())]
-            work = partial(self._stream, stream, replies, pauses, *self._tasks.snapshot())
+            pauses = [(pid, span) for job_id, pid, span in self._pauses if is_wanted(job_id)]
+            work = partial(self._stream, stream, replies, pauses, self._tasks.rows(job_ids))
             query.reply_from_thread(self._node.services, self._merging, work)
 
-        workers = [client for client in self._node.clients.by_id.values() if not client.driver and client.job_id]
-        workers = [client for client in workers if stream.has_job(client.job_id.hex())]
-        self._node.queries.ask(workers, ListSpans(since_s), REPLY_MS, on_replies)
+        workers = [each for each in self._node.clients.by_id.values() if not each.driver and is_wanted(each.job_id)]
+        self._node.queries.ask(workers, ListSpans(stream.since_s), REPLY_MS, on_replies)
 
     def _stream(
-        self,
-        stream: Stream,
-        replies: list[Reply[Spans]],
-        pauses: list[tuple[int, _Span]],
-        finished: list[bytes],
-        failed: list[TaskRow],
-        attempts: list[tuple[str, AttemptRow]],
+        self, stream: Stream, replies: list[Reply[Spans]], pauses: list[tuple[int, _Span]], rows: Rows
     ) -> NodeStream:
         from ftray.base.wire.task_stream import NodeStream
 
-        stream.add_finished(finished)
-        stream.add_failed(failed)
-        stream.add_attempts(attempts)
+        stream.add_rows(rows)
         for reply in replies:
             if (answer := reply.answer) is not None:
                 pauses += [(reply.pid, span) for span in answer.get("spans", ())]

@@ -14,6 +14,7 @@ from ftray.base import system
 from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.task_reports import TaskReport
 from ftray.gcs.client import GcsClient
+from ftray.gcs.history.buffer import WriteRate
 from ftray.gcs.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
 from ftray.gcs.history.storage import VERSION
 from ftray.gcs.state.commands import KvPut
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 PERIOD_MS = 5_000.0
+BURST = 4
+DELAY_MS = 1_000.0
+"""The first writes come sooner, so that a job which loses its node early still has a cost."""
 ACCOUNTS_MAX = 2_000
 """A job that reports again after its account was dropped gets a second one, under another key."""
 
@@ -38,6 +42,7 @@ class JobCosts:
         self._accounts: dict[bytes, tuple[bytes, Account]] = {}
         """By job, the least recently changed first: the key and the account."""
         self._unwritten: dict[bytes, tuple[bytes, Account]] = {}
+        self._rate = WriteRate(BURST, PERIOD_MS)
         self._scheduled = False
         self._sequence = self._in_flight = 0
 
@@ -55,7 +60,7 @@ class JobCosts:
             del self._accounts[oldest]
         account = entry[1]
         may_be_stored = account.is_worth_storing
-        account.add(report.useful_us, report.repeated_us, report.waits)
+        account.add(report.useful_us, report.repeated_us, report.waits, report.saved_us)
         if may_be_stored or account.is_worth_storing:
             self._unwritten[job_id] = entry
             self._schedule()
@@ -82,7 +87,7 @@ class JobCosts:
     def _schedule(self) -> None:
         if self._unwritten and not self._scheduled and not self._in_flight:
             self._scheduled = True
-            self._reactor.call_later(PERIOD_MS, self._on_due)
+            self._reactor.call_later(max(DELAY_MS, self._rate.reserve(self._reactor.now_ms())), self._on_due)
 
     def _on_due(self) -> None:
         self._scheduled = False

@@ -30,6 +30,8 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     """The lowest limit of the machine and the control groups, when the node started."""
     token: bytes
     """The token at the node's start. The reactor's keyring has the present one."""
+    records_dir: str
+    """The parent of the folders with jobs' records. On a head with a directory, it is that one."""
     tls_dir: str = ""
     job_files_root: str = ""
     """Where jobs' folders are. Empty in the simulator, which has none."""

@@ -14,7 +14,8 @@ from support.processes import Driver, wait_until
 from ftray.cluster_utils import Cluster
 from ftray.gcs.history.costs import duration
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
-from ftray.operations.admin.history import failed_tasks, incidents, job_outcomes, read_history
+from ftray.operations.admin.history import incidents, job_outcomes, read_history
+from ftray.operations.admin.job_story import read_story
 from ftray.operations.admin.jobs import JobTable
 
 START = "import ftray, os, sys\nsession = ftray.init('auto')\nsay(ftray.get_runtime_context().get_job_id())\n"
@@ -83,9 +84,9 @@ def test_an_uncaught_exception_fails_the_job_and_its_task_is_kept(cluster, conne
     assert (job["failed"], job["error"]["type"]) == (True, "ValueError")
     assert "in parse" in job["error"]["traceback"]
     assert "in parse" in Path(cluster.head_node.session_dir, "logs", "raylet.log").read_text()
-    (task,) = (each for each in failed_tasks(connection)["tasks"] if each["job_id"] == job_id)
-    assert (task["name"], task["error"]["type"], task["node_id"]) == ("parse", "ValueError", cluster.head_node.node_id)
-    assert task["start_s"] <= task["end_s"] <= job["end_s"]
+    task = read_story(connection, job_id)["cause"]
+    assert (task["name"], task["exception_type"], task["node_id"]) == ("parse", "ValueError", cluster.head_node.node_id)
+    assert task["start_time_ms"] <= task["end_time_ms"] <= job["end_s"] * 1000
     assert "failed: ValueError: bad \\x1b[31m" in history(cluster, empty_root).stdout
 
 

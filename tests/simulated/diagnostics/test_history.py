@@ -13,8 +13,8 @@ from support.simulation import id_of, simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError, ObjectLostError, WorkerCrashedError
-from ftray.gcs.history import storage
-from ftray.operations.admin.history import failed_tasks, job_outcomes
+from ftray.operations.admin.history import job_outcomes
+from ftray.operations.admin.state import ClusterState
 from ftray.util.placement_group import placement_group, remove_placement_group
 from property_tests.searches.cluster.scenario import Fault
 
@@ -170,7 +170,7 @@ def test_the_incident_is_the_same_if_the_leader_dies(cluster, tmp_path, moment):
 
 
 @simulated()
-def test_what_cannot_be_recovered_is_lost_and_its_tasks_are_kept(cluster, tmp_path):
+def test_what_cannot_be_recovered_is_lost(cluster, tmp_path):
     doomed = cluster.add_node(0, PLACES)
     stored = large.options(max_retries=0).remote()
     actor = Counter.options(max_restarts=0).remote()
@@ -183,10 +183,6 @@ def test_what_cannot_be_recovered_is_lost_and_its_tasks_are_kept(cluster, tmp_pa
     (incident,) = settled(cluster)
     assert (incident["state"], incident["recovery_s"]) == ("lost", None)
     assert outcomes(incident) == {"tasks_failed": 1, "objects_failed": 1, "actors_failed": 1}
-    with connect(cluster) as connection:
-        (task,) = failed_tasks(connection)["tasks"]
-    assert (task["name"], task["attempts"], task["node_id"]) == ("wait_for", 1, id_of(doomed))
-    assert (task["fault"], task["error"]["type"]) == (incident["fault"], "ftray.exceptions.WorkerCrashedError")
 
 
 @simulated()
@@ -277,24 +273,17 @@ def test_an_actor_that_cannot_start_is_lost(cluster):
 
 
 @simulated()
-def test_failing_tasks_cost_few_writes_and_the_oldest_are_dropped(cluster):
-    storage.LIMITS[storage.TASKS] = storage.Limits(3, 1 << 20)  # The test has a process of its own.
+def test_failing_tasks_write_nothing_to_the_journal(cluster):
     cluster.kill_node(cluster.add_node(0))
     state = cluster.world.cluster.leader().node.hosting.replica.state
     ftray.wait([fail.remote(0)])
+    time.sleep(1)
     before = state.revision
     count = 600
     ftray.wait([fail.remote(number) for number in range(count)], num_returns=count)
     time.sleep(5)
-    assert state.revision - before < 10
+    assert state.revision == before
     with connect(cluster) as connection:
-        found = failed_tasks(connection)
-        assert len(found["tasks"]) + found["omitted"] == count + 1
-        for number in range(5):
-            ftray.wait([fail.remote(number)])
-            time.sleep(3)
-        kept = [each["error"]["message"] for each in failed_tasks(connection)["tasks"]]
-        assert kept == ["number 4", "number 3", "number 2"]
         (job,) = job_outcomes(connection).values()
     assert (job["start_s"] < time.time(), job["end_s"], job["failed"]) == (True, None, False)
     assert [each["kind"] for each in settled(cluster)] == ["node_dead"]
@@ -316,7 +305,7 @@ def test_the_history_and_what_happened_meanwhile_survive_a_restart_of_all_heads(
     time.sleep(10)
     assert [each for each in settled(cluster) if each["node_id"] == id_of(doomed)] == [before]
     with connect(cluster) as connection:
-        assert len(failed_tasks(connection)["tasks"]) == 2
+        assert ClusterState(connection).list("tasks", [("state", "=", "FAILED")])["total"] == 2
 
 
 @ftray.remote(max_retries=3)

@@ -34,8 +34,9 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def list_rows(request: Request) -> Response:
+        limit = int_param(request, "limit", LIMIT, 0, LIMIT_MAX)
         answer = state.list(
-            kind_param(request, KINDS), _filters(request), int_param(request, "limit", LIMIT, 0, LIMIT_MAX)
+            kind_param(request, KINDS), _filters(request), limit, request.query_params.get("search", "")
         )
         state.add_explanations(kind_param(request, KINDS), answer)
         rows = answer.pop("rows")

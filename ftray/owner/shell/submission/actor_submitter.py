@@ -433,7 +433,7 @@ class ActorSubmitter:
                 self._objects.irreplaceable.add(object_id)
 
     def _on_raised(self, calls: ActorCalls, task: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        calls.busy_since_s = system.wall_time()
+        calls.on_replies([system.wall_time()])
         costs = self._tasks.costs
         work = costs.ended(task, message.work_us)
         if message.exits:  # the call fails with the actor's death, which follows

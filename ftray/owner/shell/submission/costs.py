@@ -4,12 +4,13 @@ Role: shell around `tasks/costs.py`, under the runtime's lock. The task log adds
 takes the totals to the raylet, with a row for each attempt that was repeated or did not count.
 
 A lost attempt has reported no run time, and reading the clock for each push would slow all tasks. So its start is
-estimated: for a lease by the ticks, and for an actor as the latest of the call's submission, the previous reply, and
-the end of the last idle period.
+estimated: for a lease by the ticks, and for an actor as the latest of the call's submission, the reply that made
+room for it, and the end of the last idle period.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 
@@ -69,8 +70,14 @@ class OwnerCosts:
         self._suspect_since_ms = {node_id: self._suspect_since_ms.get(node_id, now_ms) for node_id in suspects}
 
     def on_calls_interrupted(self, calls: ActorCalls, started: Collection[TaskRecord]) -> None:
-        for call in started:
-            self.add(self.lost(calls, call), useful=False)
+        for work in self.lost_calls(calls, started):
+            self.add(work, useful=False)
+
+    def lost_calls(self, calls: ActorCalls, started: Collection[TaskRecord] | None = None) -> list[Work | None]:
+        """The work of calls that will never reply; by default, of all that probably run."""
+        starts_ms = self._starts_ms(calls, self._runtime.reactor.now_ms())
+        lost = starts_ms if started is None else started
+        return [self._lost(calls, call, starts_ms.get(call, math.inf)) for call in lost]
 
     def on_report(self, place: Place, message: AttemptReport) -> None:
         since_ms = self._runtime.reactor.now_ms() if message.blocked else None
@@ -91,7 +98,7 @@ class OwnerCosts:
         running = [(place, x) for place in places if (x := place.inflight.get(task_id)) and not x.cancelled]
         if running:
             place, attempt = max(running, key=lambda each: each[1].attempt)
-            self.ledger.on_saved(place, attempt, self._start_ms(place, attempt, now_ms), now_ms)
+            self.ledger.on_saved(place, attempt, self._starts_ms(place, now_ms).get(attempt, now_ms), now_ms)
             self.report_soon()
 
     def note(
@@ -141,17 +148,18 @@ class OwnerCosts:
 
     def on_lease_lost(self, lease: Lease) -> None:
         """Accounts for the attempts on a lost lease. Call it while the lease still has its tasks."""
-        self.add(self.lost(lease), useful=False)
+        if (oldest := next(iter(lease.inflight.values()), None)) is not None:
+            start_ms = self._starts_ms(lease, self._runtime.reactor.now_ms())[oldest]
+            self.add(self._lost(lease, oldest, start_ms), useful=False)
 
-    def lost(self, place: Lease | ActorCalls, attempt: TaskRecord | None = None) -> Work | None:
-        """The work of an attempt that will never reply; by default, of the oldest in flight."""
-        attempt = attempt or next(iter(place.inflight.values()), None)
-        if attempt is None or not _is_wanted(attempt):
+    def _lost(self, place: Lease | ActorCalls, attempt: TaskRecord, start_ms: float) -> Work | None:
+        """The work of an attempt that will never reply."""
+        if not _is_wanted(attempt):
             return None
         now_ms = self._runtime.reactor.now_ms()
         # A silent machine is declared dead long after it has stopped.
         end_ms = self._suspect_since_ms.get(place.node_id, now_ms)
-        start_ms = self._start_ms(place, attempt, now_ms)
+        start_ms = min(start_ms, now_ms)
         if not isinstance(place, Lease):
             self.note(place.site, attempt, WORKER_LOST, "", end_ms - start_ms, now_ms - end_ms)
         elif place.kill_pending or not place.ending:  # Otherwise it has not started.
@@ -170,11 +178,14 @@ class OwnerCosts:
             self.ledger.add(work, useful)
             self.report_soon()
 
-    def _start_ms(self, place: Lease | ActorCalls, attempt: TaskRecord, now_ms: float) -> float:
+    def _starts_ms(self, place: Lease | ActorCalls, now_ms: float) -> dict[TaskRecord, float]:
+        """When the attempts in flight began, on the reactor's clock. An actor's queued calls are left out."""
         if isinstance(place, Lease):
-            return place.started_ms if place.seen_count == place.done_count else now_ms
-        self.count_finished()  # It notes the last reply of each actor.
-        return now_ms - (system.wall_time() - max(attempt.created_s, place.busy_since_s)) * 1000
+            start_ms = place.started_ms if place.seen_count == place.done_count else now_ms
+            return dict.fromkeys(place.inflight.values(), start_ms)
+        self.count_finished()  # It notes the last replies of each actor.
+        now_s = system.wall_time()
+        return {call: now_ms - (now_s - start_s) * 1000 for call, start_s in place.started()}
 
     # --- waiting for machines -----------------------------------------------------------------------------------------
 
@@ -204,8 +215,8 @@ class OwnerCosts:
 
     # --- totals -------------------------------------------------------------------------------------------------------
 
-    def take(self) -> tuple[int, int, list[tuple[float, float]]]:
-        """The last fields of a `TaskReport`."""
+    def take(self) -> tuple[int, int, int, list[tuple[float, float]]]:
+        """The cost in a `TaskReport`."""
         self.count_finished()
         self._runtime.features.before_cost_report()
         if self.ledger.attempts:

@@ -1,4 +1,4 @@
-"""Records what an owner loses to faults, how that ends, and which of its tasks fail.
+"""Records what an owner loses to faults, and how that ends.
 
 Role: shell, under the runtime's lock. Events are merged here and sent to the raylet, which stores them. A task that
 succeeds at its first attempt never gets here.
@@ -6,13 +6,13 @@ succeeds at its first attempt never gets here.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from ftray.base import system
-from ftray.base.serialization.errors import describe_error
 from ftray.base.wire.messages import RecordHistory
 from ftray.gcs.history.buffer import Buffer
-from ftray.gcs.history.events import NAME_CHARS_MAX, Error, Event, Example, FailedTask, actor_fault, clip, node_fault
+from ftray.gcs.history.events import NAME_CHARS_MAX, Event, Example, actor_fault, clip, node_fault
 from ftray.gcs.history.losses import Losses
 from ftray.gcs.history.storage import encode_batch
 from ftray.gcs.state.tables import ActorRecord
@@ -26,7 +26,6 @@ from ftray.owner.tasks.records import TaskRecord
 
 DELAY_MS = 100.0
 DIFFERENCES_MAX = 1_000
-TRACEBACK_CHARS_MAX = 2_000
 
 
 class OwnerHistory:
@@ -40,9 +39,12 @@ class OwnerHistory:
         self.objects = Losses("objects_lost", self._report)
         self._differences: set[tuple[str, Outcome]] = set()
         self._incarnations: dict[bytes, int] = {}
+        self._interrupted: Counter[str] = Counter()
+        """How many tasks each fault of a node has interrupted."""
         self._cut_calls: dict[bytes, list[TaskRecord]] = {}
         """The calls of each actor's broken channel, until the GCS gives the cause."""
-        self._cut_work: dict[bytes, Work | None] = {}
+        self._cut_work: dict[bytes, list[Work | None]] = {}
+        self._cut_nodes: dict[bytes, bytes] = {}
         self._actor_faults: dict[bytes, str] = {}
         """The fault that ended the incarnation to which each actor's calls were sent."""
 
@@ -64,41 +66,17 @@ class OwnerHistory:
         if task.task_id in self.tasks.open:
             self.tasks.settle(task.task_id, kind, system.wall_time())
 
-    def on_failed(self, task: TaskRecord, error: object) -> None:
-        if task.cancelled:
-            self.on_ended(task, "tasks_cancelled")
-            return
-        now_s = system.wall_time()
-        runtime = self._runtime
-        fault = ""
-        place, work_us = task.last_run or (task.actor, None)
-        if work_us is not None:
-            self.on_ended(task)  # It ran to its end: the exception is its own.
-        elif self.tasks.open:
-            fault = self.tasks.settle(task.task_id, "tasks_failed", now_s)
-        if self._buffer.takes_tasks:
-            actor = task.actor
-            ran = actor or place
-            node_id, worker_id = (b"", b"") if ran is None else (ran.node_id, ran.worker_id)
-            failed = FailedTask(
-                task.task_id,
-                clip(task.function.name, NAME_CHARS_MAX),
-                runtime.job_id,
-                runtime.worker_id,
-                task.attempt + 1 - task.unstarted,
-                now_s,
-                Error.clipped(*describe_error(error), TRACEBACK_CHARS_MAX),
-                None if work_us is None else now_s - max(0, work_us) / 1e6,
-                b"" if actor is None else actor.actor_id,
-                node_id,
-                worker_id,
-                getattr(place, "pid", 0) or 0,
-                fault,
-            )
-            self._buffer.add_task(failed)
-        else:
-            self._buffer.omit_tasks(1)
-        self._schedule()
+    def on_failed(self, task: TaskRecord) -> None:
+        has_raised = task.last_run is not None and task.last_run[1] is not None  # It ran to its end.
+        self.on_ended(task, "tasks_cancelled" if task.cancelled else "tasks_retried" if has_raised else "tasks_failed")
+
+    def on_node_dead(self, node_id: bytes) -> int:
+        """Returns how many tasks and calls the history counts as interrupted by the node's death."""
+        fault = self.fault_of(node_id)
+        for actor_id in [actor_id for actor_id, cut_at in self._cut_nodes.items() if cut_at == node_id]:
+            self._actor_faults.setdefault(actor_id, fault)
+            self._link_calls(actor_id)
+        return self._interrupted.pop(fault, 0)
 
     def on_differed(self, task: TaskRecord, outcome: Outcome) -> None:
         """Reports that a task's attempts have differed, once for each function and outcome."""
@@ -120,7 +98,8 @@ class OwnerHistory:
     def on_calls_cut(self, calls: ActorCalls) -> None:
         actor_id = calls.actor_id
         self._cut_calls.setdefault(actor_id, []).extend(calls.inflight.values())
-        self._cut_work[actor_id] = self._cut_work.get(actor_id) or self._costs.lost(calls)
+        self._cut_nodes[actor_id] = calls.node_id
+        self._cut_work[actor_id] = self._cut_work.get(actor_id) or self._costs.lost_calls(calls)
         self._link_calls(actor_id)
 
     def on_actor_ended(self, record: ActorRecord) -> None:
@@ -130,21 +109,23 @@ class OwnerHistory:
 
     def on_calls_survived(self, actor_id: bytes) -> None:
         """Records that an actor was alive when its calls were cut off: only the channel had broken."""
-        self._costs.add(self._cut_work.pop(actor_id, None), useful=False)
-        self._cut_calls.pop(actor_id, None)
+        self._take_cut(actor_id, is_repeated=True)
 
     def forget_actor(self, actor_id: bytes) -> None:
         """The actor has a new incarnation, or is no longer needed."""
-        self._cut_calls.pop(actor_id, None)
-        self._cut_work.pop(actor_id, None)
+        self._take_cut(actor_id, is_repeated=False)
         self._actor_faults.pop(actor_id, None)
 
     def _link_calls(self, actor_id: bytes) -> None:
         if (fault := self._actor_faults.get(actor_id)) is not None:
-            calls = self._cut_calls.pop(actor_id, ())
-            work = self._cut_work.pop(actor_id, None)
-            self._costs.add(work if fault else None, useful=False)
+            calls = self._take_cut(actor_id, is_repeated=bool(fault))
             self.on_interrupted((each for each in calls if fault and not each.cancelled), fault, b"")
+
+    def _take_cut(self, actor_id: bytes, is_repeated: bool) -> list[TaskRecord]:
+        self._cut_nodes.pop(actor_id, None)
+        for work in self._cut_work.pop(actor_id, ()):
+            self._costs.add(work if is_repeated else None, useful=False)
+        return self._cut_calls.pop(actor_id, [])
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -154,6 +135,8 @@ class OwnerHistory:
 
     def _report(self, now_s: float, kind: str, fault: str, example: Example) -> None:
         runtime = self._runtime
+        if kind == "tasks_interrupted" and fault.startswith("node:"):
+            self._interrupted[fault] += 1
         self.record(
             Event(now_s, kind, "", fault, runtime.node_id, runtime.worker_id, runtime.job_id, examples=(example,))
         )

@@ -3,11 +3,15 @@
 Role: shell, under the runtime's lock. A success appends a few references to one flat list, which allocates nothing that
 the garbage collector tracks. `REPORT_MS` later the list is cut into columns and sent. An owner that is killed loses at
 most that last interval.
+
+A report also counts the unfinished tasks, so that the record knows what ended with a killed owner. They are recounted
+less often the more there are. Counting each submission instead would slow all of them.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -21,6 +25,7 @@ from ftray.base.wire.task_reports import (
     FINISHED,
     FINISHED_FACTOR,
     NORMAL_TASK,
+    PENDING_NODE_ASSIGNMENT,
     RAISED,
     RECONSTRUCTED,
     RETRIED,
@@ -44,11 +49,13 @@ from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 REPORT_MS = 200.0
+RECOUNT_MS_PER_TASK = 0.04
 MESSAGE_CHARS_MAX = 2_000
 _COLUMNS = 6
 _PARENT = 2
 _ENDED = 4
 _WORK = 5
+_kind = attrgetter("function", "actor", "rerun")
 
 
 def lease_site(lease: Lease, task: TaskRecord | None = None) -> Site:
@@ -74,7 +81,11 @@ class TaskLog:
         self._counted = self._counted_runs = 0
         """How much of `_finished` and of `_runs` the ledger has."""
         self.counts: Counts = Counter()
-        self._wall_us: Counter[str] = Counter()
+        self._unfinished: Counts = Counter()
+        self._tasks = runtime.state.tasks.by_id
+        self._recounted = 0, 0.0
+        """How many tasks were unfinished at the last recount, and when that was."""
+        self._times: dict[str, tuple[int, int]] = {}
         self._finished: list[Any] = []
         self._runs: list[tuple[int, FunctionInfo, Lease | Site, ActorCalls | None]] = []
         """Where in `_finished` each run of tasks with the same function and site starts."""
@@ -83,6 +94,7 @@ class TaskLog:
         self._failed: deque[TaskRow] = deque()
         self._changed = False
         self._scheduled = False
+        self._is_closed = False
 
     def owner(self) -> Owner:
         runtime = self._runtime
@@ -117,9 +129,11 @@ class TaskLog:
         self._ledger.add_finished(flat[first + _PARENT :: _COLUMNS], flat[first + _WORK :: _COLUMNS])
         runs = self._runs[self._counted_runs :]
         ends = [*(run[0] for run in runs[1:]), len(flat)]
-        for calls, end in dict(zip([run[3] for run in runs], ends)).items():
+        for (start, function, _, calls), end in zip(runs, ends):
+            if function.is_checkpointed:
+                self._ledger.saved_us += sum(flat[max(start, first) + _WORK : end : _COLUMNS])
             if calls is not None:
-                calls.busy_since_s = max(calls.busy_since_s, flat[end - _COLUMNS + _ENDED])
+                calls.on_replies(flat[max(start, first, end - calls.concurrency * _COLUMNS) + _ENDED : end : _COLUMNS])
         self._counted = len(flat)
         self._counted_runs = len(self._runs) - 1
 
@@ -153,13 +167,43 @@ class TaskLog:
 
     def add_failed(self, row: TaskRow, counted: bool) -> None:
         if not counted:
-            add_count(self.counts, row.func_or_class_name, row.type, FAILED, 1)
+            self._count(row.func_or_class_name, row.type, FAILED, 1)
         if row.duration_us:
-            self._wall_us[row.func_or_class_name] += row.duration_us
+            self._add_time(row.func_or_class_name, 1, row.duration_us)
         self._failed.append(row)
         if len(self._failed) > self._runtime.config.task_events_max:
             self._failed.popleft()
         self._report_soon()
+
+    def _count(self, function: str, task_type: str, state: str, count: int) -> None:
+        add_count(self.counts, function, task_type, state, count)
+        add_count(self._unfinished, function, task_type, PENDING_NODE_ASSIGNMENT, -count)
+
+    def _add_time(self, function: str, count: int, wall_us: int) -> None:
+        counted, before_us = self._times.get(function, (0, 0))
+        self._times[function] = counted + count, before_us + wall_us
+
+    def tick(self) -> None:
+        self.costs.tick()
+        if len(self._tasks) != self._recounted[0]:
+            self._report_soon()
+
+    def _recount(self) -> None:
+        now_ms = self._runtime.reactor.now_ms()
+        count, since_ms = self._recounted
+        if now_ms - since_ms >= min(count, len(self._tasks)) * RECOUNT_MS_PER_TASK:
+            self._recounted = len(self._tasks), now_ms
+            self._unfinished.clear()
+            for (function, calls, is_rerun), count in Counter(map(_kind, self._tasks.values())).items():
+                if not is_rerun:
+                    task_type = NORMAL_TASK if calls is None else ACTOR_TASK
+                    add_count(self._unfinished, function.own_name, task_type, PENDING_NODE_ASSIGNMENT, count)
+
+    def close(self) -> None:
+        """Sends the last report, in which `counts` has all tasks. Those that fail as the owner leaves are in it."""
+        self._tasks = {}
+        self.report()
+        self._is_closed = True
 
     def _report_soon(self) -> None:
         self._changed = True
@@ -174,27 +218,28 @@ class TaskLog:
 
     def report(self) -> None:
         """Queues a report for the raylet, unless nothing has changed since the last one."""
-        useful_us, repeated_us, waits = self.costs.take()
-        if not (self._changed or waits):
+        useful_us, repeated_us, saved_us, waits = self.costs.take()
+        if self._is_closed or not (self._changed or waits):
             return
         self._changed = False
         finished = self._take_finished()
+        self._recount()
         failed = list(self._failed)
         self._failed = deque()
         encode = msgspec.msgpack.encode
         report = TaskReport(
-            finished.owner.job_id,
-            count_rows(self.counts),
+            count_rows(self.counts + self._unfinished),
             len(finished.task_ids),
             encode(finished),
             failed,
             useful_us,
             repeated_us,
+            saved_us,
             waits,
             list(self.costs.attempts),
-            dict(self._wall_us),
+            self._times,
         )
-        self._wall_us.clear()
+        self._times = {}
         self.costs.attempts.clear()
         if (link := self._raylet.link) is not None:
             link.send(ReportTasks(), encode(report))
@@ -220,8 +265,8 @@ class TaskLog:
             wall_us[number] += sum(flat[start + _WORK : end : _COLUMNS])
         kinds = [(x.name, x.own_name, lease_site(where) if isinstance(where, Lease) else where) for x, where in numbers]
         for number, (_, name, site) in enumerate(kinds):
-            self._wall_us[name] += wall_us[number]
-            add_count(self.counts, name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, counts[number])
+            self._add_time(name, counts[number], wall_us[number])
+            self._count(name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, counts[number])
         dropped = max(0, len(indices) - self._runtime.config.task_events_max * FINISHED_FACTOR)
         columns = [flat[dropped * _COLUMNS + column :: _COLUMNS] for column in range(_COLUMNS)]
         return FinishedTasks(self.owner(), kinds, indices[dropped:], *columns)

@@ -400,7 +400,7 @@ class TaskManager:
             error = with_remark(error, USED_GET)
         self._features.on_task_failed(task, error)
         self.log.on_failed(task, error)
-        self.history.on_failed(task, error)
+        self.history.on_failed(task)
         if not task.rerun:
             self._await_reader(task, error, argument)
         for index in range(0 if task.rerun else task.result_count):

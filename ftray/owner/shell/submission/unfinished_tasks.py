@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ftray.base import system
 from ftray.base.wire.task_reports import (
     ACTOR_TASK,
-    FAILED,
+    CANCELLED,
     NORMAL_TASK,
     PENDING_ARGS_AVAIL,
     PENDING_NODE_ASSIGNMENT,
@@ -135,23 +135,23 @@ class UnfinishedTasks:
         return ProcessTasks(selection.rows, selection.total, sent, count_rows(counts), started_ms)
 
     def report_exit(self) -> None:
-        """Sends the last report, in which the unfinished tasks have failed: they end with their owner."""
+        """Sends the last report, in which the unfinished tasks are cancelled: they end with their owner."""
         log = self._log
         now_ms = int(system.wall_time() * 1e3)
         owner = log.owner()
         room = self._runtime.config.task_events_max
         for group in self.groups():
-            group.add_to(log.counts, FAILED)
+            group.add_to(log.counts, CANCELLED)
             for task in islice(group.tasks, max(room, 1)):
                 row = group.row(owner, task)
-                row.state = FAILED
+                row.state = CANCELLED
                 row.reason = ""
                 row.end_time_ms = now_ms
                 row.error_type = "OWNER_DIED"
                 row.error_message = f"its owner, {owner.type.lower()} {owner.pid}, exited before it ended"
                 log.add_failed(row, counted=True)
                 room -= 1
-        log.report()
+        log.close()
 
 
 def _sent(tasks: list[TaskRecord], sent_max: int, site: Site, reason: str) -> Iterator[Group]:

@@ -6,7 +6,6 @@ Role: shell around `tasks/retries.py`, under the runtime's lock.
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
 from functools import partial
 from typing import Any
 
@@ -64,8 +63,6 @@ class WorkerFailures:
         self._timeouts = timeouts
         self._oom = oom
         self.fatal = fatal
-        self.interrupted: Counter[bytes] = Counter()
-        """The number of tasks that the loss of each node has interrupted."""
 
     def revoke(self, lease_id: int, why: str) -> None:
         """Gives up a lease because of a lost node, whatever the state of its channel."""
@@ -125,7 +122,6 @@ class WorkerFailures:
         for index, attempt in enumerate(attempts):
             task = self._tasks.on_attempt_ended(lease, attempt)
             if task is None:
-                self.interrupted[lease.node_id] += lease.node_lost
                 if lease.node_lost and attempt.original is not None and not attempt.cancelled:
                     self.fatal.on_loss(attempt.original, loss)
             elif task.cancelled:
@@ -196,7 +192,6 @@ class WorkerFailures:
     def _retry_after_node_loss(self, lease: Lease, tasks: list[TaskRecord], loss: Loss) -> list[TaskRecord]:
         """Charges each task's node budget. Returns the tasks that have to fail."""
         history = self._tasks.history
-        self.interrupted[lease.node_id] += len(tasks)
         history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
         self._dispatcher.close_on(lease.cls.family, lease.node_id)
         for task in tasks:  # Replies are batched, so any of them may have been running.

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ftray.gcs.history import buffer, storage
 from ftray.gcs.history.buffer import Buffer, WriteRate
 from ftray.gcs.history.cluster_events import ClusterEvents
-from ftray.gcs.history.events import Error, Event, Example, FailedTask, clip, node_fault
+from ftray.gcs.history.events import Event, Example, clip, node_fault
 from ftray.gcs.history.incidents import event_row, incidents, outcomes_of_jobs
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.namespaces import JOB_SUBMISSIONS, JOB_SUPERVISORS
@@ -32,13 +32,10 @@ def test_a_buffer_is_bounded_and_counts_what_it_drops():
     for number in range(count):
         held.add(Event(number, "tasks_interrupted", fault=FAULT, examples=(Example(b"", str(number)),)))
         held.add(Event(number, "worker_crashed", fault=f"worker:{number}"))
-        held.add_task(FailedTask(b"", "f", b"", b"", 1, number, Error("E", "", "x" * 2_000)))
     batches = held.take()
     (merged,), (*crashes, dropped) = batches[storage.NODES].events, batches[storage.PROCESSES].events
     assert (merged.count, merged.time_s, merged.until_s, len(merged.examples)) == (count, 0, count - 1, 5)
     assert (len(crashes), dropped.count) == (buffer.EVENTS_MAX, count - buffer.EVENTS_MAX)
-    assert len(batches[storage.TASKS].tasks) + batches[storage.TASKS].tasks_omitted == count
-    assert len(storage.encode_batch(batches[storage.TASKS])) < 150_000
     assert not held
 
 
@@ -64,7 +61,7 @@ def test_retention_keeps_the_latest_arrivals_of_each_stream(writes):
             assert sum(size for name, size in stored.items() if name[:1] == each) <= limits.size_bytes
 
 
-@pytest.mark.parametrize("value", [b"", b"\xc1", msgspec.msgpack.encode({"version": 2, "tasks_omitted": 1})])
+@pytest.mark.parametrize("value", [b"", b"\xc1", msgspec.msgpack.encode({"version": 2, "revision": 1})])
 def test_an_unreadable_batch_is_empty(value):
     assert storage.decode_batch(value) == storage.Batch(storage.VERSION)
 
