@@ -22,7 +22,7 @@ searches = st.lists(st.sampled_from(["f2", "a.m", "finished", "01", "002", "8", 
 
 @given(batches, filters, st.integers(0, 12), st.sampled_from(["", "01", "0002"]), searches, st.booleans())
 def test_selection_equals_filtering_every_row(batches, filters, limit, prefix, search, oldest_first):
-    store = TaskStore(100)
+    store = TaskStore(lambda: 100)
     rows = []
     for number, batch in enumerate(batches):
         count = len(batch)

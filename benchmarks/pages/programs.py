@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import json
 import resource
+import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Generator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -24,15 +27,24 @@ from benchmarks.rows import VALUE
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.job_submission import JobSubmissionClient
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.locating import locate
 from ftray.operations.dashboard.credentials import Credentials
+from ftray.raylet.admin.task_copies import TOTAL_BYTES_MAX
 from ftray.util.state import list_workers
 
 WORKERS = 4
 REAL_NODES = 2
 NOTICE_CHARS = 200
 NO_HEARTBEATS = dict.fromkeys(("heartbeat_timeout_ms", "heartbeat_timeout_protected_ms"), 3_600_000)
+JOB = """
+import sys, ftray
+ftray.init()
+step = ftray.remote(lambda: None)
+for _ in range(100):
+    ftray.get([step.remote() for _ in range(int(sys.argv[1]) // 100)])
+"""
 DRAW = """(route) => new Promise((done) => {
   const started = performance.now();
   const check = () => document.querySelector("main").ariaBusy === "true"
@@ -147,3 +159,24 @@ def measure(request: Request, recorder: Recorder) -> None:
         recorder.take(samples)
         if notices := page.locator(".notices").inner_text().split():
             recorder.note(" ".join(notices)[:NOTICE_CHARS])
+
+
+def measure_record(request: Request, recorder: Recorder) -> None:
+    """Times a page of a job whose node has died, and notes how much of the head's disk its tasks take."""
+    tasks = round(request.settings["tasks"] * request.scale)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(heads=1, nodes=0, head_num_cpus=0, include_dashboard=True, fsync=False))
+        node = cluster.add_node(2)
+        client = JobSubmissionClient(cluster.dashboard_urls[0], headers={"Authorization": f"Bearer {cluster.token}"})
+        job_id = client.submit_job(entrypoint=shlex.join(["python", "-c", JOB, str(tasks)]), entrypoint_num_cpus=0.5)
+        output = "".join(client.follow_job_logs(job_id))
+        assert client.get_job_status(job_id) == "SUCCEEDED", output
+        cluster.remove_node(node, signal.SIGKILL)
+        cluster.wait_for_nodes()
+        page = open_dashboard(cluster, stack)
+        name = request.arguments["page"]
+        recorder.take(loads(page, f"jobs/{job_id}" if name == "job" else f"{name}?job_id={job_id}"))
+        assert name == "stream" or f"{tasks // 100 * 100:,} finished" in page.locator("main").inner_text()
+        size_bytes = sum(each.stat().st_size for each in Path(cluster.gcs_dir(0), "job-tasks-v1").iterdir())
+        assert size_bytes <= TOTAL_BYTES_MAX
+        recorder.note(f"{size_bytes / 2**20:.1f} MiB on the head's disk")

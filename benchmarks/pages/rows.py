@@ -1,7 +1,7 @@
 """The rows of the suite `pages`: one for each page of the dashboard, with two distributions of the tasks.
 
 Role: pure data. In the group `one-owner` a driver has all tasks, and half of them wait. In `many-owners` each node has
-an equal share of finished ones.
+an equal share of finished ones. The group `record` has a submitted job of a million tasks, whose node has died.
 """
 
 from __future__ import annotations
@@ -33,4 +33,23 @@ def _page(page: str, one_owner: bool) -> Row:
     )
 
 
-ROWS = tuple(_page(page, one_owner) for one_owner in (True, False) for page in (*LISTS.split(), *DETAILS.split()))
+def _recorded(page: str) -> Row:
+    return Row(
+        SUITE,
+        f"{page}-from-record",
+        f"the page `{page}` of a job with a million tasks, from a head's record",
+        "programs:measure_record",
+        "ms",
+        arguments={"page": page},
+        settings={"tasks": 1_000_000},
+        group="record",
+        default=page == "job",
+        repeats=5,
+        fresh=False,
+    )
+
+
+ROWS = (
+    *(_page(page, one_owner) for one_owner in (True, False) for page in (*LISTS.split(), *DETAILS.split())),
+    *map(_recorded, ("job", "tasks", "stream")),
+)

@@ -79,9 +79,11 @@ class LineView(View):
     def __init__(self, printer: OutputPrinter) -> None:
         self._printer = printer
         self._due_s = 0.0
+        self._has_shown_stages = False
 
     def show(self, figures: Figures) -> None:
-        if figures.ended or figures.elapsed_s >= self._due_s:
+        if figures.ended or figures.elapsed_s >= self._due_s or (figures.stages and not self._has_shown_stages):
+            self._has_shown_stages |= bool(figures.stages)
             self._due_s = figures.elapsed_s + LINE_PERIOD_S
             self._printer.write([OutputLine(2, "", "ftray", str(figures))])
 

@@ -6,7 +6,7 @@ from Python.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -61,6 +61,11 @@ def parse_search(search: str) -> tuple[str, ...]:
     if len(search) > VALUE_CHARS_MAX or len(words) > FILTERS_MAX:
         raise ValueError(f"a search takes at most {FILTERS_MAX} words and {VALUE_CHARS_MAX:,} characters")
     return words
+
+
+def has_words(row: Mapping[str, Any], words: Collection[str]) -> bool:
+    text = " ".join(as_text(value) for value in row.values() if type(value) in (str, int)) if words else ""
+    return all(word in text for word in words)
 
 
 def check_limit(limit: object) -> int:

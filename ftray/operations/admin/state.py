@@ -25,8 +25,8 @@ from ftray.base.wire.filters import (
     LIMIT_MAX,
     VALUE_CHARS_MAX,
     Filter,
-    as_text,
     check_limit,
+    has_words,
     parse_filters,
     parse_search,
 )
@@ -386,11 +386,7 @@ class ClusterState:
 
 
 def _matching(found: Rows, filters: Sequence[Filter], search: Words) -> Rows:
-    found = [row for row in found if all(_admits(each, row) for each in filters)]
-    if not search:
-        return found
-    texts = (" ".join(as_text(value) for value in row.values() if type(value) in (str, int)) for row in found)
-    return [row for row, text in zip(found, texts) if all(word in text for word in search)]
+    return [row for row in found if all(_admits(each, row) for each in filters) and has_words(row, search)]
 
 
 def _named(kind: str, listed: Rows, identifier: str) -> Rows:

@@ -94,7 +94,9 @@ class JobLogFiles:
         system.makedirs(self._folder, mode=0o700, exist_ok=True)
         segments = self._logs[name] = self._logs.pop(name, [])
         for start, end in self.gaps(name, offset, offset + len(data)):
-            segment = next((x for x in segments if x.end == start and x.end - x.start < segment_bytes), None)
+            # A segment starts only where a write does, so that a reader of framed data can start there.
+            has_room = (x for x in segments if x.end - x.start < segment_bytes or start > offset)
+            segment = next((x for x in has_room if x.end == start), None)
             if segment is None:
                 segment = _Segment(start, start)
                 insort(segments, segment, key=lambda each: each.start)

@@ -34,7 +34,7 @@ class TaskQueries:
     def __init__(self, node: NodeParts, router: Router[Client], costs: JobCosts) -> None:
         self._node = node
         self._costs = costs
-        self.store = TaskStore(node.reactor.config.task_events_max)
+        self.store = TaskStore(lambda: node.reactor.config.task_events_max)
         router.register_with_payload(ReportTasks, self._on_report)
 
     def _on_report(self, client: Client, message: ReportTasks, payload: bytes) -> None:

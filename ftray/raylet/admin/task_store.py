@@ -7,7 +7,7 @@ head follows the store at its own speed. A head that falls behind skips the rows
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from itertools import takewhile
 
 import msgspec
@@ -80,8 +80,10 @@ class _Part:
 
 
 class TaskStore:
-    def __init__(self, rows_max: int) -> None:
-        self._limits = dict.fromkeys(ROW_KINDS, rows_max) | {"first": PARTS_MAX, "finished": rows_max * FINISHED_FACTOR}
+    """`rows_max()` is the setting `task_events_max`, which a node learns when it joins its cluster."""
+
+    def __init__(self, rows_max: Callable[[], int]) -> None:
+        self._rows_max = rows_max
         self._pieces: dict[Kind, deque[tuple[int, Piece]]] = {kind: deque() for kind in ROW_KINDS}
         """Each with the number of its change."""
         self._row_counts: Counter[Kind] = Counter()
@@ -134,7 +136,8 @@ class TaskStore:
         pieces = self._pieces[kind]
         pieces.append((self._changes, piece))
         self._row_counts[kind] += piece.count
-        while pieces and self._row_counts[kind] - pieces[0][1].count >= self._limits[kind]:
+        limit = PARTS_MAX if kind == "first" else self._rows_max() * (FINISHED_FACTOR if kind == "finished" else 1)
+        while pieces and self._row_counts[kind] - pieces[0][1].count >= limit:
             _, oldest = pieces.popleft()
             self._row_counts[kind] -= oldest.count
             if (part := self._parts.get(oldest.job_id)) is not None:

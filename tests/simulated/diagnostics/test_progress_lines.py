@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import re
 import time
 
 import pytest
@@ -45,6 +46,20 @@ def test_only_long_calls_that_ask_show_progress(cluster):
     with shown() as lines, pytest.raises(ftray.exceptions.GetTimeoutError):
         ftray.get([ftray.put(1), nap.remote(3)], timeout=2, progress=True)
     assert lines[-1] == "(ftray) get: 1/2 (50%, 0:02 elapsed)"
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@simulated(nodes=1, cpus=2)
+def test_references_that_wait_for_other_tasks_show_the_stages(cluster, is_nested):
+    @ftray.remote
+    def total(*parts):
+        return sum(parts or ftray.get([nap.remote(1) for _ in range(30)]))
+
+    with shown() as lines:
+        ref = total.remote() if is_nested else total.remote(*[nap.remote(1) for _ in range(30)])
+        assert ftray.get(ref, progress=True) == 30
+    assert re.fullmatch(r".*get: 0/1 .*; nap (18|20|22)/30 \([12].\d/s, 0:0\d left\); total 0/1", lines[-2]), lines
+    assert lines[-1].endswith("elapsed)")
 
 
 @simulated(nodes=1, cpus=1)

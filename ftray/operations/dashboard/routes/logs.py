@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from ftray.base.wire.filters import has_words, parse_search
 from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.connection import ClusterConnection
@@ -42,10 +43,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     def list_files(request: Request) -> Response:
         limit = int_param(request, "limit", FILES, 0, FILES_MAX)
         listing = logs.list(request.query_params.get("node_id") or None, request.query_params.get("glob", "*"))
-        files = [
-            x | {"pid": int(pid[1])} if (pid := _WORKER_FILE.match(x["file"])) else x for x in listing.files[:limit]
-        ]
-        return json_reply({"files": with_actors(files), "total": len(listing.files), "unanswered": listing.unanswered})
+        files = [x | {"pid": int(pid[1])} if (pid := _WORKER_FILE.match(x["file"])) else x for x in listing.files]
+        words = parse_search(request.query_params.get("search", ""))
+        files = [row for row in with_actors(files) if has_words(row, words)]
+        return json_reply({"files": files[:limit], "total": len(files), "unanswered": listing.unanswered})
 
     @user_errors()
     def read(request: Request) -> Response:

@@ -42,6 +42,25 @@ export function source(path, parameters) {
   return () => get(path, parameters);
 }
 
+/**
+ * A source whose route takes `search`. Its answers have `search(text)`, which narrows the later ones and says whether
+ * that is a change, and `searched`, the text of this answer.
+ */
+export function searchable(path, parameters) {
+  let wanted = "";
+  const search = (text) => {
+    const isNew = text !== wanted;
+    wanted = text;
+    return isNew;
+  };
+  const load = async () => {
+    const searched = wanted;
+    const answer = await get(path, { ...parameters, search: searched });
+    return searched === wanted ? { ...answer, search, searched } : load();
+  };
+  return load;
+}
+
 /** `{rows, total, unanswered}` of a kind of state, filtered by equality with the fields that are set. */
 export function list(kind, fields = {}, limit = 1000) {
   const filters = Object.entries(fields).filter(([, value]) => value);
@@ -51,9 +70,10 @@ export function list(kind, fields = {}, limit = 1000) {
     filter_predicates: filters.map(() => "="),
     filter_values: filters.map(([, value]) => value),
   };
+  const load = searchable(`api/v0/${kind}`, parameters);
   return async () => {
-    const { result } = (await get(`api/v0/${kind}`, parameters)).data;
-    return { ...result, rows: result.result, total: result.num_filtered };
+    const { data: { result }, search, searched } = await load();
+    return { ...result, rows: result.result, total: result.num_filtered, search, searched };
   };
 }
 

@@ -37,7 +37,7 @@ const TONES = {
   good: "ALIVE FINISHED SUCCEEDED CREATED LEADER RECOVERED RETRIED RECONSTRUCTED",
   busy: "RUNNING FOLLOWER",
   bad: "FAILED DEAD PARKED LOST RAISED AWAY",
-  idle: "STOPPED REMOVED OVERTAKEN",
+  idle: "STOPPED CANCELLED REMOVED OVERTAKEN",
 };
 const LABELS = {
   PENDING_ARGS_AVAIL: "Waiting for arguments",
@@ -146,12 +146,12 @@ export function resourceMeters({ total, available }) {
 export function tally(...countsByState) {
   const of = (state) => sum(countsByState.map((counts) => counts[state] ?? 0));
   const total = sum(countsByState.flatMap(Object.values));
-  const [finished, failed, running] = [of("FINISHED"), of("FAILED"), of("RUNNING")];
-  return { total, finished, failed, running, pending: total - finished - failed - running };
+  const [finished, failed, cancelled, running] = ["FINISHED", "FAILED", "CANCELLED", "RUNNING"].map(of);
+  return { total, finished, failed, cancelled, running, pending: total - finished - failed - cancelled - running };
 }
 
-export function progress({ total, finished, failed, running, pending }) {
-  const parts = [["good", finished, "finished"], ["bad", failed, "failed"], ["busy", running, "running"], ["idle", pending, "pending"]];
+export function progress({ total, finished, failed, cancelled, running, pending }) {
+  const parts = [["good", finished, "finished"], ["bad", failed, "failed"], ["busy", running, "running"], ["idle", pending, "pending"], ["void", cancelled, "cancelled"]];
   const legend = parts.map(([tone, value, label]) => value > 0 && h("span.key", { key: tone, class: tone }, `${number(value)} ${label} `));
   return h("span.progress", bar(parts, total), h("span.legend", legend));
 }

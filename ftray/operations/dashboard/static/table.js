@@ -1,9 +1,10 @@
-// A table that filters and sorts its rows. Its state is in the URL's parameters.
+// A table that filters and sorts its rows. If it has only a part of them, the cluster does the filtering.
+// Its state is in the URL's parameters.
 import { h } from "./dom.js";
 import { NONE, number } from "./format.js";
 import { nameOf, withNames } from "./names.js";
 import { absent, card, empty, idLink, stateLabel } from "./parts.js";
-import { setParams, store } from "./store.js";
+import { refresh, setParams, store } from "./store.js";
 
 const ROWS_STEP = 25;
 const collator = new Intl.Collator("en", { numeric: true });
@@ -33,14 +34,18 @@ export function table({ title, data, columns, key, none, controls = [], remarks 
     type: "search", value: text, placeholder: "Filter", "aria-label": `Filter ${title.toLowerCase()}`,
     oninput: (event) => setParams({ [`${name}.filter`]: event.target.value }),
   });
-  const body = absent(data) ?? (data.rows.length ? contents(name, title, data, columns, key, text, step) : empty(...none));
-  return card(title, [remarks.length > 0 && h("div.remarks", { role: "alert" }, remarks), body], h("div.controls", controls, data?.rows.length > 0 && filter));
+  if ((data?.searched || data?.total > data?.rows.length) && data.search?.(text)) refresh();
+  const hasRows = data?.rows.length > 0 || Boolean(data?.searched);
+  const body = absent(data) ?? (hasRows ? contents(name, title, data, columns, key, text, step) : empty(...none));
+  return card(title, [remarks.length > 0 && h("div.remarks", { role: "alert" }, remarks), body], h("div.controls", controls, hasRows && filter));
 }
 
 function contents(name, title, data, columns, key, text, step) {
   const [, descending, label] = (store.params[`${name}.sort`] ?? "").match(/^(-?)(.*)$/s);
   const sorted = columns.find((each) => each.label === label);
-  const rows = matching(data.rows, columns, text);
+  const partial = data.total > data.rows.length;
+  const isSearching = data.search && (partial || data.searched) && data.searched !== text;
+  const rows = matching(data.rows, columns, data.searched === text ? "" : text);
   if (sorted) rows.sort((a, b) => compare(sorted.value(a), sorted.value(b), descending ? -1 : 1));
   const shown = rows.slice(0, store.local[name] ?? step);
 
@@ -55,7 +60,7 @@ function contents(name, title, data, columns, key, text, step) {
     store.local[name] = shown.length + 4 * ROWS_STEP;
     store.onchange();
   };
-  const partial = data.total > data.rows.length;
+  if (isSearching && rows.length === 0) return absent(undefined);
   return [
     rows.length === 0
       ? empty("No row matches the filter", "Change or clear the filter.")
@@ -65,7 +70,7 @@ function contents(name, title, data, columns, key, text, step) {
           h("tbody", shown.map((row) => h("tr", { key: key(row) }, columns.map((each) => cell(each, row))))))),
     (shown.length < data.rows.length || partial) && h("footer",
       h("span.quiet", `${number(shown.length)} of ${number(data.total ?? data.rows.length)} shown`,
-        partial && `. Filtering and sorting cover the first ${number(data.rows.length)}.`),
+        partial && `. ${data.search ? "Sorting covers" : "Filtering and sorting cover"} the first ${number(data.rows.length)}.`),
       shown.length < rows.length && h("button", { onclick: more }, "Show more")),
   ];
 }

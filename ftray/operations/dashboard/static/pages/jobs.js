@@ -1,18 +1,21 @@
-import { get, list, one, post, source, summary } from "../api.js";
+import { get, list, one, post, source } from "../api.js";
 import { h } from "../dom.js";
 import { jobFiles } from "../files.js";
 import { follower, logView } from "../follow.js";
 import { clock, duration, elapsed, pairs, words } from "../format.js";
 import { nameOf } from "../names.js";
-import { action, badge, block, card, facts, heading, idLink, missing } from "../parts.js";
+import { action, badge, block, card, facts, heading, idLink, missing, notice } from "../parts.js";
 import { profiler } from "../profiler.js";
 import { href, store } from "../store.js";
 import { clamped, column, table } from "../table.js";
 import { relatedFaults } from "./faults.js";
-import { progressTable } from "./tasks.js";
+import { workerLogs } from "./logs.js";
+import { error, progressTable } from "./tasks.js";
 import { topUsage, usageTables } from "./usage.js";
 
 const idOf = (job) => job.submission_id || job.job_id;
+/** The earlier driver of a restarted job has a page of its own. */
+const scopeOf = (job) => (job.type === "SUBMISSION" ? job.submission_id : job.job_id);
 const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
 const runTime = (job) => (job.end_time || isActive(job) ? elapsed(job.start_time, job.end_time) : null);
 const remark = (job) => (["RUNNING", "SUCCEEDED"].includes(job.status) ? null : job.message);
@@ -65,20 +68,32 @@ function detailSources() {
   });
   return {
     job,
-    tasks: withJob((row) => (row.job_id ? summary("tasks", row.job_id) : () => ({ summary: {} }))),
+    tasks: withJob((row) => source(`api/job_tasks/${encodeURIComponent(scopeOf(row))}`)),
     usage: withJob((row) => (row.job_id ? topUsage(row.job_ids ?? row.job_id) : null)),
     faults: withJob((row) => (row.job_id ? source("api/incidents", { job_id: row.job_ids ?? row.job_id, limit: 5 }) : null)),
     output: Object.assign(withJob((row) => (row.submission_id ? output : null)), { periodMs: output.periodMs }),
   };
 }
 
+function firstCause(tasks, job_id) {
+  const task = tasks?.cause ?? tasks?.first_failure;
+  if (!task) return null;
+  return notice(tasks.cause ? "bad" : "warn",
+    h("p", tasks.cause ? "The error came from the task " : "The first task to fail was ", h("a", { href: href("tasks", task.task_id) }, task.name), ": ", error(task).slice(0, 300)),
+    h("p", workerLogs(task.node_id, task.worker_pid), h("a.spaced", { href: href("tasks", "", { job_id, state: "FAILED" }) }, "All failed tasks")));
+}
+
 function details(job, { tasks, usage, faults, output }) {
   const environment = { ...job.runtime_env };
   if (environment.env_vars) environment.env_vars = Object.keys(environment.env_vars); // The values may be secrets.
+  const scope = scopeOf(job);
   const stop = action("Stop the job", "Its driver, tasks and actors will be ended. This cannot be undone.", () => post(path(job, "stop")));
   return [
     heading(`Job ${job.submission_id || nameOf("jobs", job.job_id)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), isActive(job) && stop),
-    job.status === "FAILED" && card("Error", block(job.message || job.error_type, "Error")),
+    job.status === "FAILED" && card("Error", [h("div.remarks", firstCause(tasks, scope)), block(job.message || job.error_type, "Error")]),
+    job.status !== "FAILED" && firstCause(tasks, scope),
+    progressTable(tasks, scope, "Progress", tasks?.gaps.map((gap) => notice("warn", gap))),
+    Object.keys(tasks?.earlier ?? {}).length > 0 && progressTable({ summary: tasks.earlier }, scope, "Earlier starts"),
     card("Details", facts({
       Type: words(job.type),
       Message: job.status !== "FAILED" && remark(job),
@@ -97,11 +112,10 @@ function details(job, { tasks, usage, faults, output }) {
       Namespace: job.namespace,
       Metadata: pairs(job.metadata),
       "Runtime environment": Object.keys(environment).length > 0 && h("code", JSON.stringify(environment)),
-      "See also": job.job_id && Object.entries(SEE_ALSO).map(([page, label]) => h("a.spaced", { href: href(page, "", { job_id: job.job_id }) }, label)),
+      "See also": job.job_id && Object.entries(SEE_ALSO).map(([page, label]) => h("a.spaced", { href: href(page, "", { job_id: scope }) }, label)),
     })),
     profiler("job", idOf(job), job.status === "RUNNING"),
     job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
-    progressTable(tasks, job.job_id),
     jobFiles(idOf(job), job.status),
     usage && usageTables(usage, job.job_id, 5).slice(isActive(job) ? 0 : 1),
     relatedFaults(faults),

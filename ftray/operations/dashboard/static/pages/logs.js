@@ -1,4 +1,4 @@
-import { request, source } from "../api.js";
+import { request, searchable, source } from "../api.js";
 import { h } from "../dom.js";
 import { follower, logView } from "../follow.js";
 import { bytes, clock } from "../format.js";
@@ -22,12 +22,12 @@ function writer({ node_id, pid, actor_id }) {
 
 export default {
   title: "Logs",
-  sources: () => ({ files: source("api/logs", { node_id: store.params.node_id }) }),
+  sources: () => ({ files: searchable("api/logs", { node_id: store.params.node_id }) }),
   view: ({ files }) => [
     heading("Logs", "The log files of the nodes, and the heads’ copies for dead ones. The output of a submitted job is on its own page.", scope("node_id")),
     table({
       title: "Files",
-      data: files && { rows: files.files, total: files.total },
+      data: files && { ...files, rows: files.files },
       key: (row) => `${row.node_id} ${row.file}`,
       none: ["No log files", "A worker gets a file when it first prints."],
       columns: [

@@ -6,8 +6,9 @@ import { absent, card, choice, empty, heading, scope, shortId } from "../parts.j
 import { href, navigate, redraw, store } from "../store.js";
 import { UNZOOMED, selection, zoomButtons, zoomHandlers } from "../zoom.js";
 
-const WINDOWS = [["10", "10 seconds"], ["60", "1 minute"], ["300", "5 minutes"], ["900", "15 minutes"], ["3600", "1 hour"]];
-const WINDOW = "300";
+const WINDOWS = [["10", "10 seconds"], ["60", "1 minute"], ["300", "5 minutes"], ["900", "15 minutes"], ["3600", "1 hour"], ["2592000", "30 days"]];
+/** A job is shown whole, however long ago it ran. */
+const chosenWindow = () => store.params.window ?? (store.params.job_id ? WINDOWS.at(-1)[0] : "300");
 const LANES = [["50", "50"], ["200", "200"], ["1000", "1,000"]];
 /** In the order of drawing, with the top and the height as fractions of a lane. */
 const KINDS = [
@@ -27,15 +28,15 @@ const PALETTE = ["#4a6cf0", "#12a08d", "#a05be0", "#4fb8ea", "#7cb342", "#e47fc4
 export default {
   title: "Task stream",
   sources: () => {
-    const { node_id, job_id, window = WINDOW, limit, start_s, end_s } = store.params;
+    const { node_id, job_id, limit, start_s, end_s } = store.params;
     return {
-      stream: source("api/task_stream", { node_id, job_id, window_s: window, limit, start_s, end_s }),
+      stream: source("api/task_stream", { node_id, job_id, window_s: chosenWindow(), limit, start_s, end_s }),
       jobs: Object.assign(list("jobs"), { periodMs: JOBS_PERIOD_MS }),
     };
   },
   view: ({ stream, jobs }) => [
     heading("Task stream", "What each worker has done, and which work was repeated.", scope("node_id"), jobChoice(jobs?.rows ?? []),
-      choice("Last", store.params.window ?? WINDOW, WINDOWS, (window) => navigate({ window, ...UNZOOMED }))),
+      choice("Last", chosenWindow(), WINDOWS, (window) => navigate({ window, ...UNZOOMED }))),
     card("Workers", absent(stream) ?? (stream.lanes.length ? lanes(stream) : empty("No tasks in this period", "Choose a longer one, or run a program.")),
       zoomButtons(stream)),
   ],
@@ -43,9 +44,11 @@ export default {
 
 function jobChoice(jobs) {
   const chosen = store.params.job_id ?? "";
-  const label = (job) => `${job.job_id} ${job.submission_id ?? job.entrypoint.split(" ")[0].split("/").at(-1)}`.slice(0, JOB_CHARS_MAX);
+  const option = (job) => (job.submission_id
+    ? [job.submission_id, job.submission_id.slice(0, JOB_CHARS_MAX)]
+    : [job.job_id, `${job.job_id} ${job.entrypoint.split(" ")[0].split("/").at(-1)}`.slice(0, JOB_CHARS_MAX)]);
   const newest = jobs.filter((job) => job.job_id).sort((a, b) => b.start_time - a.start_time);
-  const options = new Map([["", "All"], ...newest.map((job) => [job.job_id, label(job)])]);
+  const options = new Map([["", "All"], ...newest.map(option)]);
   if (!options.has(chosen)) options.set(chosen, chosen.slice(0, JOB_CHARS_MAX));
   return choice("Job", chosen, [...options], (job_id) => navigate({ job_id }));
 }

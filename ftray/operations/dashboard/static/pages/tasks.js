@@ -9,12 +9,12 @@ import { clamped, column, idColumn, table } from "../table.js";
 import { workerLogs } from "./logs.js";
 import { usageCard, usageOf } from "./usage.js";
 
-const STATES = ["RUNNING", "PENDING_ARGS_AVAIL", "PENDING_NODE_ASSIGNMENT", "SUBMITTED_TO_WORKER", "FINISHED", "FAILED"];
+const STATES = ["RUNNING", "PENDING_ARGS_AVAIL", "PENDING_NODE_ASSIGNMENT", "SUBMITTED_TO_WORKER", "FINISHED", "FAILED", "CANCELLED"];
 const NO_TASKS = ["No tasks", "Tasks appear here when a program calls `.remote()`."];
 
-const hasEnded = (task) => ["FINISHED", "FAILED"].includes(task.state);
+const hasEnded = (task) => ["FINISHED", "FAILED", "CANCELLED"].includes(task.state);
 const runTime = (task) => (task.end_time_ms || !hasEnded(task) ? elapsed(task.start_time_ms, task.end_time_ms) : null);
-const error = (task) => withoutEscapes(task.error_message ?? "").trim().split("\n").at(-1) || task.exception_type || task.error_type;
+export const error = (task) => withoutEscapes(task.error_message ?? "").trim().split("\n").at(-1) || task.exception_type || task.error_type;
 
 export default {
   title: "Tasks",
@@ -69,21 +69,28 @@ export function byAttention(a, b) {
   return rank(b) - rank(a) || (b.wall_time_s ?? 0) - (a.wall_time_s ?? 0) || b.total - a.total;
 }
 
-export function progressTable(data, job_id) {
-  const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, wall_time_s: each.wall_time_s, ...tally(each.state_counts) }));
-  const done = (row) => (row.finished + row.failed) / row.total;
+const rate = (perSecond) => perSecond && (perSecond < 1 ? `${duration(1 / perSecond)} each` : `${number(Number(perSecond.toPrecision(3)))}/s`);
+const end = (seconds) => seconds != null && h("span", { title: `At about ${clock(Date.now() + 1000 * seconds)}` }, `in ${duration(Math.max(1, seconds))}`);
+
+/** `title` and `remarks` are those of the table. */
+export function progressTable(data, job_id, title = "Progress", remarks = []) {
+  const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, ...each, ...tally(each.state_counts) }));
+  const pace = (row) => [rate(row.rate_per_s), row.remaining_s != null && [", ends ", end(row.remaining_s)]];
   return table({
-    title: "Progress",
+    title,
+    remarks,
     data: data && { rows: rows.sort(byAttention) },
     key: (row) => row.name,
     none: NO_TASKS,
     step: 5,
     columns: [
       column("Function", "name", (name) => h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)), "name"),
-      column("Progress", done, (_, row) => progress(row), "wide"),
-      column("Total", "total", number, "number minor"),
+      column("Progress", (row) => row.done / row.known, (_, row) => [progress(row), h("div.quiet.small.narrow", pace(row))], "wide"),
+      column("Done", "known", (known, row) => `${number(row.done)} of ${number(known)}`, "number minor"),
+      column("Rate", "rate_per_s", rate, "number minor"),
+      rows.some((row) => row.unfinished) && column("Ends", "remaining_s", end, "number minor"),
       column("Wall time", "wall_time_s", duration, "number minor"),
-    ],
+    ].filter(Boolean),
   });
 }
 
@@ -113,6 +120,7 @@ function details(task) {
   return [
     heading(task.name, words(task.type), badge(task.state), !hasEnded(task) && task.type !== "ACTOR_CREATION_TASK" && cancel),
     (task.explanation || task.reason) && notice("warn", task.explanation || task.reason),
+    task.state === "CANCELLED" && notice("idle", `The task was cancelled: ${task.error_message}.`),
     task.state === "FAILED" && card("Error", block(task.error_message || error(task), "Error"), h("code.quiet", task.exception_type || task.error_type)),
     card("Details", facts({
       Id: h("code", task.task_id),
