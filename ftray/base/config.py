@@ -160,7 +160,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """1: record where each object was created, for `ftray memory` (costs 1 us a call)."""
     task_events_max: int = 10_000
     """How many task events each worker keeps for `ftray timeline`; 0 keeps none. For listings, each node keeps as
-    many failed tasks, and five times as many finished ones."""
+    many failed and cancelled tasks, and five times as many finished ones."""
     generator_ahead_max: int = 1_000
     """Items of a generator task that may wait unread, unless the task overrides this."""
     generator_ahead_bytes_max: int = 16 << 20
