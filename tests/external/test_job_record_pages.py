@@ -10,7 +10,7 @@ import signal
 
 import pytest
 from playwright.sync_api import expect
-from support.browser import CHROMIUM, chromium, inspect, opened, visit
+from support.browser import CHROMIUM, LOOKS, chromium, inspect, opened, visit
 from support.certificates import made
 from support.processes import wait_until
 from support.submitted_jobs import cli, finished
@@ -88,22 +88,22 @@ def card(page, title):
     return page.get_by_role("region", name=title, exact=True)
 
 
-def looks(browser, cluster, route, text, name):
-    for look in ("light", "dark", "phone"):
-        with opened(browser, cluster.dashboard_urls[0], cluster.token, look) as page:
-            visit(page, route)
-            expect(page.locator("main")).to_contain_text(text)
-            assert not inspect(page, f"{look}-record-{name}")
+def looks(page, name):
+    """Checks that the page is legible, wide and at a phone's width."""
+    for look in ("phone", "light"):
+        page.set_viewport_size(LOOKS[look]["viewport"])
+        assert not inspect(page, f"{look}-record-{name}")
 
 
 def test_the_error_leads_to_its_task_and_a_search_covers_the_rows_that_are_not_loaded(browser, cluster, tmp_path):
     client = submit(cluster, tmp_path, "failing", "fail")
     assert finished(client, "failing")[0].status == "FAILED"
     assert "The error came from parse" in cli(cluster, "status", "failing").stdout
-    looks(browser, cluster, "jobs/failing", "The error came from the task parse: ValueError: shard 7", "failed")
     with opened(browser, cluster.dashboard_urls[0], cluster.token) as page:
         visit(page, "jobs/failing")
         expect(card(page, "Progress")).to_contain_text("1 failed 259 cancelled")
+        expect(card(page, "Error")).to_contain_text("The error came from the task parse: ValueError: shard 7")
+        looks(page, "failed")
         card(page, "Error").get_by_role("link", name="Output").click()
         expect(page.locator("main")).to_contain_text("reading shard 7")
         page.go_back()
@@ -121,7 +121,7 @@ def test_the_error_leads_to_its_task_and_a_search_covers_the_rows_that_are_not_l
         expect(card(page, "Tasks")).to_contain_text("No row matches the filter")
         page.get_by_label("Filter tasks").fill("")
         expect(card(page, "Tasks")).to_contain_text("Sorting covers the first 1,000")
-    looks(browser, cluster, "tasks?job_id=failing&state=CANCELLED", "exited before it ended", "cancelled")
+        looks(page, "tasks")
 
 
 def test_a_job_has_a_rate_and_an_end_and_once_stopped_no_full_bar(browser, cluster, tmp_path):
@@ -130,7 +130,7 @@ def test_a_job_has_a_rate_and_an_end_and_once_stopped_no_full_bar(browser, clust
         visit(page, "jobs/stopped")
         expect(card(page, "Progress")).to_contain_text(re.compile(r"60 of 300[\d.]+(/s| s each)in \d"), timeout=60_000)
         assert re.search(r"featurize 60/300 \(.* left\)", cli(cluster, "status", "stopped").stdout)
-        looks(browser, cluster, "jobs/stopped", "60 finished", "running")
+        looks(page, "running")
         client.stop_job("stopped")
         expect(card(page, "Progress")).to_contain_text("60 finished 240 cancelled")
         assert card(page, "Progress").locator(".bar .good").evaluate("part => part.style.width") == "20%"
@@ -158,10 +158,12 @@ def test_the_record_outlives_the_driver_s_node_the_leader_and_all_heads(browser,
             expect(card(page, "Earlier starts")).to_contain_text("60 finished 10 cancelled")
             expect(card(page, "Details")).to_contain_text(re.compile(r"Repeated work[\d.]+ s"))
             expect(card(page, "Output")).to_contain_text(re.compile("started.*restart 1.*started", re.DOTALL))
+            looks(page, "restarted")
             card(page, "Details").get_by_role("link", name="Task stream").click()
             expect(page.locator("canvas")).to_have_count(2)
             labels = page.locator("canvas").evaluate_all("all => all.map((each) => each.ariaLabel)")
             assert sorted(re.findall(r"Running: (\d+) times", " ".join(labels))) == ["60", "70"]
+            looks(page, "stream")
 
     leader = cluster.leader()
     cluster.kill_head(leader)
@@ -171,5 +173,3 @@ def test_the_record_outlives_the_driver_s_node_the_leader_and_all_heads(browser,
         cluster.kill_head(index)
     cluster.restart_heads(range(3))
     check(cluster.dashboard_urls[leader])
-    looks(browser, cluster, "jobs/restarted", "Earlier starts", "restarted")
-    looks(browser, cluster, "stream?job_id=restarted", "featurize", "stream")

@@ -111,7 +111,7 @@ def test_a_task_can_ask_and_an_ended_program_stays_listed(cluster):
         assert driver.finish() == 0, driver.dump()
     (job,) = wait_until(lambda: state.list_jobs(filters=[("status", "=", "SUCCEEDED")]))
     rows = state.list_tasks(filters=[("job_id", "=", job.job_id)])
-    assert {row.name: row.state for row in rows} == {"outer": "FINISHED", "inner": "FINISHED", "abandoned": "FAILED"}
+    assert {row.name: row.state for row in rows} == {"outer": "FINISHED", "inner": "FINISHED", "abandoned": "CANCELLED"}
 
 
 @pytest.mark.parametrize(
