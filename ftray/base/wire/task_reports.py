@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import compress, islice
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -68,6 +68,8 @@ OTHER_NAMES = "(other)"
 Counts = Counter[tuple[str, str, str]]
 """(function name, task type, state) -> tasks."""
 CountRows = list[tuple[str, str, str, int]]
+_Amount = Annotated[int, msgspec.Meta(gt=-(1 << 52), lt=1 << 52)]
+"""A number whose sums still fit MessagePack."""
 T = TypeVar("T")
 QUEUED_IN_ACTOR = "queued in the actor"
 SENT_TO_ACTOR = f"running or {QUEUED_IN_ACTOR}"
@@ -245,9 +247,9 @@ class AttemptRow(msgspec.Struct, array_like=True, gc=False):
 class TaskReport(msgspec.Struct, array_like=True):
     """The tasks that have ended since an owner's last report: the payload of `ReportTasks`, in MessagePack."""
 
-    counts: CountRows
+    counts: list[tuple[str, str, str, _Amount]]
     """The counts of all tasks that have ever ended in this owner. Its unfinished ones count as pending."""
-    finished_count: int
+    finished_count: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
     finished: bytes
     """`FinishedTasks`, which the raylet stores without decoding."""
     failed: list[TaskRow]
@@ -259,7 +261,7 @@ class TaskReport(msgspec.Struct, array_like=True):
     """This and the three times are the job's cost since the last report (`history/costs.py`). Waits are spans of
     Unix time."""
     attempts: list[AttemptRow]
-    times: dict[str, tuple[int, int]]
+    times: dict[str, tuple[_Amount, _Amount]]
     """By function, the number of tasks that have ended since the last report, and their run time in microseconds."""
 
 

@@ -2,8 +2,8 @@
 
 Role: shell, under the reactor's lock. It has no timer of its own: the node's periodic cleanup calls `tick`.
 
-Rules: a head gets at most one message a tick, and none while the last is unsent or nothing is new. The rate of each
-node falls as the cluster grows, so that a head's total stays level.
+Rules: apart from flushes, a head gets at most one message a tick, and none while the last is unsent or nothing is new.
+The rate of each node falls as the cluster grows, so that a head's total stays level.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class ArchiveFeed:
     def _update(self, head: _Head, task_bytes_max: float) -> None:
         rate = max(TICK_BYTES_MIN, min(NODE_TICK_BYTES, CLUSTER_TICK_BYTES // (len(self._peers.alive) + 1)))
         head.credit_bytes = min(head.credit_bytes + rate, rate * BURST_TICKS)
-        if head.query.link.out:
+        if len(head.query.link.out) > (NODE_TASK_BYTES if task_bytes_max == math.inf else 0):
             return
         pieces: list[Piece] = []
         if head.known.with_logs and head.changes != self._tails.changes:

@@ -75,7 +75,8 @@ const end = (seconds) => seconds != null && h("span", { title: `At about ${clock
 /** `title` and `remarks` are those of the table. */
 export function progressTable(data, job_id, title = "Progress", remarks = []) {
   const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, ...each, ...tally(each.state_counts) }));
-  const pace = (row) => [rate(row.rate_per_s), row.remaining_s != null && [", ends ", end(row.remaining_s)]];
+  const done = (row) => `${number(row.done)} of ${number(row.known)}`;
+  const inBrief = (row) => [done(row), row.rate_per_s && `, ${rate(row.rate_per_s)}`, row.remaining_s != null && [", ends ", end(row.remaining_s)]];
   return table({
     title,
     remarks,
@@ -85,8 +86,8 @@ export function progressTable(data, job_id, title = "Progress", remarks = []) {
     step: 5,
     columns: [
       column("Function", "name", (name) => h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)), "name"),
-      column("Progress", (row) => row.done / row.known, (_, row) => [progress(row), h("div.quiet.small.narrow", pace(row))], "wide"),
-      column("Done", "known", (known, row) => `${number(row.done)} of ${number(known)}`, "number minor"),
+      column("Progress", (row) => row.done / row.known, (_, row) => [progress(row), h("div.quiet.small.narrow", inBrief(row))], "wide"),
+      column("Done", "known", (_, row) => done(row), "number minor"),
       column("Rate", "rate_per_s", rate, "number minor"),
       rows.some((row) => row.unfinished) && column("Ends", "remaining_s", end, "number minor"),
       column("Wall time", "wall_time_s", duration, "number minor"),
