@@ -329,6 +329,14 @@ def test_logs_are_followed_until_the_reader_scrolls_up(page, scene):
     assert log.evaluate("log => log.scrollTop") == 0 and log.inner_text().count("é line") == 200
     page.get_by_label("Filter lines").fill("ONE more")
     expect(log).to_have_text("one more")
+    ftray.get(scene.speaker.say.remote("filler\n" * 3_000 + "at last"))
+    page.get_by_label("Filter lines").fill("at last")
+    expect(log).to_have_text("at last")
+    page.reload()
+    expect(log).to_contain_text("at last")
+    expect(log).not_to_contain_text("one more")
+    page.get_by_label("Filter lines").fill("one more")
+    expect(log).to_have_text("one more")
 
 
 def test_the_keyboard_alone_finds_and_kills_an_actor(page):

@@ -49,6 +49,7 @@ def featurize(number, gate=None):
 ftray.init()
 print("started", flush=True)
 if sys.argv[1] == "fail":
+    print("filler\\n" * 100_000)
     ftray.wait([check.remote("caught")])
     parsed = [parse.remote(number) for number in range(1200)]
     ftray.wait(parsed, num_returns=len(parsed))
@@ -103,6 +104,9 @@ def test_the_error_leads_to_its_task_and_a_search_covers_the_rows_that_are_not_l
         visit(page, "jobs/failing")
         expect(card(page, "Progress")).to_contain_text("1 failed 259 cancelled")
         expect(card(page, "Error")).to_contain_text("The error came from the task parse: ValueError: shard 7")
+        expect(card(page, "Output")).to_contain_text("This is the end of the log")
+        page.get_by_label("Filter lines").fill("STARTED")
+        expect(page.get_by_role("log")).to_have_text("started")
         looks(page, "failed")
         card(page, "Error").get_by_role("link", name="Output").click()
         expect(page.locator("main")).to_contain_text("reading shard 7")

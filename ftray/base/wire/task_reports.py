@@ -358,6 +358,11 @@ def _has_words(task_id: bytes, words: list[str] | None) -> bool:
     return words is not None and all(word in task_id.hex() for word in words)
 
 
+def ended_with(job_id: bytes) -> str:
+    """Ends the error of an actor that its job has taken with it. It stays in the message when tasks pass it on."""
+    return f"It ended with job {job_id.hex()}"
+
+
 def error_type_of(exception_type: str) -> str:
     return _ERROR_TYPES.get(exception_type.rpartition(".")[2], RAISED)
 

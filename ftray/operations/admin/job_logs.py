@@ -23,8 +23,9 @@ from ftray.operations.admin.job_records import Attempt, Job, LogTail
 from ftray.operations.admin.jobs import JobTable
 
 TAIL = "tail"
-"""The cursor for the last `TAIL_BYTES` of the latest attempt."""
+"""The cursor for the last `TAIL_BYTES` of the output, within the last `TAIL_ATTEMPTS`."""
 TAIL_BYTES = 64 << 10
+TAIL_ATTEMPTS = 8
 NODE_TIMEOUT_S = 2.0
 LOST_START = "[ftray: the output of an earlier start of the job is not available: no node with a copy answers]\n"
 _CURSOR = re.compile(r"([0-9]{1,10})-([0-9]{1,18})")
@@ -37,6 +38,8 @@ class JobLogChunk(NamedTuple):
     """The job has finished, and all its output has been read."""
     more: bool
     """The next read makes progress at once."""
+    trimmed: bool = False
+    """The cursor was `TAIL`, and there is earlier output."""
 
 
 class _Piece(NamedTuple):
@@ -60,10 +63,10 @@ class JobLogs:
         if match is None and cursor not in ("", TAIL):
             raise ValueError(f"'{visible(cursor, 60)}' is not a cursor: pass the one from the previous reply")
         job = self._table.get(job_id)
+        if cursor == TAIL:
+            start = self._start_of_tail(job)
+            return self.read(job_id, start, follow)._replace(trimmed=bool(start))
         incarnation, offset = (int(match[1]), int(match[2])) if match else (0, 0)
-        if cursor == TAIL and job.attempts:
-            incarnation = job.attempts[-1].incarnation
-            offset = -TAIL_BYTES
         ahead = [each for each in job.attempts if each.incarnation >= incarnation]
         if not ahead:
             return JobLogChunk("", f"{incarnation}-{offset}", job.outcome is not None, False)
@@ -77,15 +80,25 @@ class JobLogs:
             if len(ahead) > 1:
                 text = LOST_START if piece.size_bytes < 0 else ""
                 return JobLogChunk(text, f"{ahead[1].incarnation}-0", False, True)
-            return JobLogChunk("", f"{attempt.incarnation}-{max(offset, 0)}", ended, False)
+            return JobLogChunk("", f"{attempt.incarnation}-{offset}", ended, False)
         end = piece.offset + len(piece.data)
         text, used = codecs.utf_8_decode(piece.data, "replace", end < piece.size_bytes and len(piece.data) < 4)
         if ended and not used:  # The output ends inside a character.
             text = piece.data.decode("utf-8", "replace")
             used = len(piece.data)
-        if 0 <= offset < piece.offset:
+        if offset < piece.offset:
             text = f"[ftray: {piece.offset - offset:,} bytes of output are no longer available]\n{text}"
         return JobLogChunk(text, f"{attempt.incarnation}-{piece.offset + used}", False, ended or end < piece.size_bytes)
+
+    def _start_of_tail(self, job: Job) -> str:
+        """A cursor, which is empty if the tail is all of the output."""
+        room_bytes = TAIL_BYTES
+        for count, attempt in enumerate(reversed(job.attempts), 1):
+            last = self._fetch(job, attempt, -1, ended=count > 1 or job.outcome is not None, follow=False)
+            room_bytes -= max(0, last.size_bytes) if last else 0
+            if room_bytes < 0 or count == TAIL_ATTEMPTS < len(job.attempts):
+                return f"{attempt.incarnation}-{max(0, -room_bytes)}"
+        return ""
 
     def _fetch(self, job: Job, attempt: Attempt, offset: int, ended: bool, follow: bool) -> _Piece | None:
         """The earliest data at or after the offset. None: try again."""

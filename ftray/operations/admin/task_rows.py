@@ -226,7 +226,7 @@ def _creation_row(actor: ActorRecord, reason: str) -> TaskRow:
         row.state = PENDING_NODE_ASSIGNMENT
         row.reason = reason
     elif actor.state is ActorState.DEAD and (actor.kind is DeathKind.CREATION_FAILED or not actor.worker_id):
-        row.state = CANCELLED if actor.kind is DeathKind.OWNER_DIED else FAILED
+        row.state = CANCELLED if actor.kind in (DeathKind.OWNER_DIED, DeathKind.JOB_FINISHED) else FAILED
         row.error_message = reason
         row.error_type = RAISED if actor.kind is DeathKind.CREATION_FAILED else "ACTOR_DIED"
     return row

@@ -104,7 +104,12 @@ READS = {
     "5331cec": {"read_reference": stored_data.LARGE_BYTES, "read_serve_parts": True, "training": 5},
     "bb2c3bf": {"read_rows": [10, 21], "keyed_training": 5},
 }
-JOB = "import ftray, time; ftray.init(); print(ftray.get(ftray.remote(lambda: time.sleep(1) or 'done').remote()))"
+JOB = """
+import ftray, time
+ftray.init()
+ftray.wait([ftray.remote(lambda: int("stored failure")).remote()])
+print(ftray.get(ftray.remote(lambda: time.sleep(1) or "done").remote()))
+"""
 """It works long enough for its cost to be stored."""
 
 
@@ -179,6 +184,8 @@ def test_a_head_starts_on_all_that_a_release_has_stored(commit: str, release: Pa
         return
     job = ask(cluster, ROOT, "job status", "job")
     assert job["status"] == "SUCCEEDED" and "done" in ask(cluster, ROOT, "job logs", "job")["logs"]
+    (failed,) = ask(cluster, ROOT, "list tasks", "--filter", f"job_id={job['job_id']}")["rows"]
+    assert "stored failure" in failed["error_message"] and "No head has the tasks" in job["tasks"]["gaps"][0]
     if "5331cec" in reached:
         assert job["cost"] == cost
     stop(head)

@@ -8,10 +8,12 @@ import signal
 import time
 
 import pytest
+from support.processes import wait_until
 from support.simulated.history import connect, settled
 from support.simulation import id_of, simulated
 
 import ftray
+from ftray.driver import joining
 from ftray.operations.admin.history import with_costs
 from ftray.operations.admin.job_story import read_story
 from ftray.operations.admin.state import ClusterState
@@ -129,6 +131,41 @@ def test_no_later_failure_displaces_the_first(cluster):
         time.sleep(0.3)
     assert "number 0" in story(cluster)["first_failure"]["error_message"]
     assert "number 0" in listed(cluster, ("state", "FAILED"))["rows"][-1]["error_message"]
+
+
+@simulated(cpus=2)
+def test_calls_that_end_with_the_job_s_actor_are_cancelled_and_later_failures_are_not(cluster):
+    @ftray.remote(num_cpus=0)
+    class Sleeper:
+        def sleep(self):
+            time.sleep(1000)
+
+    @ftray.remote(num_cpus=0, name="caller", namespace="kept", lifetime="detached")
+    class Caller:
+        def call(self, sleeper):
+            call = sleeper.sleep.remote()
+            self.refs = call, nap.remote(call)
+
+        def fail(self):
+            ftray.wait([parse.remote("one")])
+
+    def other_job():
+        core = cluster.world.join_as_driver()
+        ended.append(job_id())
+        ftray.get(Caller.remote().call.remote(Sleeper.remote()))
+        joining.leave(core, node_ends=False)
+
+    ended = []
+    process = cluster.world.cluster.home.machine.spawn("driver", other_job)
+    wait_until(lambda: not process.alive, 30, "the other job ends")
+    time.sleep(1)
+    ftray.get(ftray.get_actor("caller", "kept").fail.remote())
+    rows = listed(cluster, ("job_id", ended[0]))["rows"]
+    states = {row["name"].rpartition(".")[2]: row["state"] for row in rows}
+    assert (states["sleep"], states["nap"], states["parse"]) == ("CANCELLED", "CANCELLED", "FAILED")
+    with connect(cluster) as connection:
+        told = read_story(connection, ended[0])
+    assert (told["summary"]["nap"]["state_counts"], told["first_failure"]["name"]) == ({"CANCELLED": 1}, "parse")
 
 
 @simulated(cpus=2)

@@ -10,6 +10,7 @@ import re
 from typing import Any
 
 from ftray.base.serialization.errors import describe_error, load_task_error
+from ftray.base.wire.task_reports import ended_with
 from ftray.exceptions import (
     STATE_LOST,
     ActorDiedError,
@@ -152,6 +153,8 @@ def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
     reason = cause.reason if cause is not None and cause.reason else str(record.kind).replace("_", " ")
     if record.kind == DeathKind.EXITED:
         reason = EXITED + reason
+    if record.kind == DeathKind.JOB_FINISHED:
+        reason = f"{reason}. {ended_with(record.job_id)}"
     if record.kind in (DeathKind.EXITED, DeathKind.KILLED):
         return ended_on_purpose(reason, actor_id=actor_id, class_name=calls.name)
     return ActorDiedError(reason, actor_id=actor_id, class_name=calls.name)

@@ -21,6 +21,7 @@ from ftray.base.serialization.errors import describe_error
 from ftray.base.wire.messages import ReportTasks
 from ftray.base.wire.task_reports import (
     ACTOR_TASK,
+    CANCELLED,
     FAILED,
     FINISHED,
     FINISHED_FACTOR,
@@ -37,6 +38,7 @@ from ftray.base.wire.task_reports import (
     TaskRow,
     add_count,
     count_rows,
+    ended_with,
     error_type_of,
     site_of,
     task_row,
@@ -156,6 +158,9 @@ class TaskLog:
             work_us,
         )
         row.exception_type, message, traceback = describe_error(error)
+        if ended_with(self._runtime.job_id) in message:  # A job's workers outlive its actors for a moment.
+            row.state = CANCELLED
+            traceback = ""
         raised = work_us is not None and not isinstance(error, BaseException)
         text = traceback or message
         row.error_type = RAISED if raised else error_type_of(row.exception_type)
@@ -167,7 +172,7 @@ class TaskLog:
 
     def add_failed(self, row: TaskRow, counted: bool) -> None:
         if not counted:
-            self._count(row.func_or_class_name, row.type, FAILED, 1)
+            self._count(row.func_or_class_name, row.type, row.state, 1)
         if row.duration_us:
             self._add_time(row.func_or_class_name, 1, row.duration_us)
         self._failed.append(row)

@@ -62,10 +62,7 @@ function detailSources() {
     const { row } = await latest;
     return row && make(row)?.();
   };
-  const output = follower(async (cursor) => {
-    const chunk = await get(path((await latest).row, "logs/read"), { cursor: cursor || "tail" });
-    return { ...chunk, trimmed: !cursor && chunk.text.length > 60_000 };
-  });
+  const output = follower((fromStart) => async (cursor) => get(path((await latest).row, "logs/read"), { cursor: cursor || (fromStart ? "" : "tail") }));
   return {
     job,
     tasks: withJob((row) => source(`api/job_tasks/${encodeURIComponent(scopeOf(row))}`)),

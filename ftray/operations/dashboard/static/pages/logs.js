@@ -20,6 +20,19 @@ function writer({ node_id, pid, actor_id }) {
   return pid && h("a", { href: href("tasks", "", { node_id, worker_pid: pid }) }, `tasks in process ${pid}`);
 }
 
+function fileReader(node_id, file, fromStart) {
+  const decoder = new TextDecoder();
+  return async (cursor) => {
+    const response = await request("api/logs/read", { node_id, file, cursor, lines: cursor || fromStart ? null : TAIL_LINES });
+    const header = (name) => response.headers.get(`x-ftray-${name}`);
+    const text = decoder.decode(await response.arrayBuffer(), { stream: true });
+    const trimmed = header("skipped") === "1" || (!cursor && header("offset") !== "0");
+    const copiedS = Number(header("copied"));
+    const more = header("more") === "1";
+    return { text, cursor: header("cursor"), more, trimmed, copiedS, done: copiedS > 0 && !more };
+  };
+}
+
 export default {
   title: "Logs",
   sources: () => ({ files: searchable("api/logs", { node_id: store.params.node_id }) }),
@@ -44,15 +57,7 @@ export default {
   detail: {
     sources() {
       const [node_id, file] = [store.params.node_id, store.id];
-      const decoder = new TextDecoder();
-      const log = follower(async (cursor) => {
-        const response = await request("api/logs/read", { node_id, file, cursor, lines: cursor ? null : TAIL_LINES });
-        const header = (name) => response.headers.get(`x-ftray-${name}`);
-        const text = decoder.decode(await response.arrayBuffer(), { stream: true });
-        const trimmed = header("skipped") === "1" || (!cursor && header("offset") !== "0");
-        const copiedS = Number(header("copied"));
-        return { text, cursor: header("cursor"), more: header("more") === "1", trimmed, copiedS, done: copiedS > 0 };
-      });
+      const log = follower((fromStart) => fileReader(node_id, file, fromStart));
       const pid = file.match(/^worker-(\d+)\./)?.[1];
       return { log, writer: pid && Object.assign(source("api/logs/writer", { node_id, pid }), { periodMs: 10_000 }) };
     },

@@ -121,7 +121,7 @@ function details(task) {
   return [
     heading(task.name, words(task.type), badge(task.state), !hasEnded(task) && task.type !== "ACTOR_CREATION_TASK" && cancel),
     (task.explanation || task.reason) && notice("warn", task.explanation || task.reason),
-    task.state === "CANCELLED" && notice("idle", `The task was cancelled: ${task.error_message}.`),
+    task.state === "CANCELLED" && notice("idle", `The task was cancelled: ${task.error_message.split("\n")[0].replace(/\.$/, "")}.`),
     task.state === "FAILED" && card("Error", block(task.error_message || error(task), "Error"), h("code.quiet", task.exception_type || task.error_type)),
     card("Details", facts({
       Id: h("code", task.task_id),
