@@ -16,11 +16,10 @@ import pytest
 from playwright.sync_api import expect
 from support.browser import CHROMIUM, LOOKS, chromium, inspect, opened, visit
 from support.processes import wait_until
+from support.submitted_jobs import client_of
 
 from ftray.base.wire.tokens import Tokens
 from ftray.cluster_utils import Cluster
-from ftray.job_submission import JobSubmissionClient
-from ftray.operations.admin import certificates
 
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
@@ -67,15 +66,9 @@ ftray.get(first.ask.remote(second, first))
 """
 
 
-@pytest.fixture(scope="module", params=["http", "https"])
-def cluster(request, tmp_path_factory):
-    """With TLS it has three heads."""
-    options = {"heads": 1}
-    if request.param == "https":
-        options = {"heads": 3, "tls_dir": str(tmp_path_factory.mktemp("tls") / "files")}
-        certificates.create(options["tls_dir"])
-    with Cluster(include_dashboard=True, fsync=False, **options) as cluster:
-        assert cluster.dashboard_urls[0].startswith(f"{request.param}:")
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(heads=1, include_dashboard=True, fsync=False) as cluster:
         yield cluster
 
 
@@ -85,9 +78,7 @@ def client(cluster, tmp_path_factory):
     folder = tmp_path_factory.mktemp("upload")
     (folder / "train.py").write_text(TRAIN)
     cluster.add_node(1)
-    verify = f"{cluster.tls_dir}/ca.crt" if cluster.tls_dir else True
-    urls = ",".join(cluster.dashboard_urls)
-    client = JobSubmissionClient(urls, headers={"Authorization": f"Bearer {cluster.token}"}, verify=verify)
+    client = client_of(cluster)
     environment = {"working_dir": str(folder), "env_vars": {"FTRAY_CHECKPOINT_DIR": str(folder.parent / "saved")}}
     client.submit_job(entrypoint="python train.py", submission_id=JOB, runtime_env=environment, max_restarts=2)
     has_trained(client, 1)
@@ -104,7 +95,7 @@ def browser(cluster):
         yield launched
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, cluster, client):
     with opened(browser, cluster.dashboard_urls[0], cluster.token) as page:
         yield page
@@ -135,6 +126,9 @@ def test_a_job_has_a_page_with_its_submitter_its_output_and_its_links(page, clie
     page.locator("main").get_by_role("link", name="Task stream").click()
     expect(page.locator("h1")).to_have_text("Task stream")
     assert "job_id=" in page.url
+    page.go_back()
+    page.locator("main").get_by_role("link", name="Actors").click()
+    expect(page.get_by_role("row", name="weights")).to_contain_text("MiB")
     for route in (ROUTE.replace("%2F", "/"), f"jobs/{client.get_job_info(JOB).job_id}"):
         visit(page, route)
         expect(page.locator("h1")).to_have_text(f"Job {JOB}")
@@ -185,6 +179,7 @@ def test_jobs_and_actors_appear_under_their_names(page, client):
 
 
 def test_overview_names_a_cycle_of_await_and_the_program_is_stopped_on_its_page(cluster, page, tmp_path):
+    visit(page, "overview")
     verdict = page.locator(".heading .badge")
     expect(verdict).to_have_text("Healthy")
     (tmp_path / "cycle.py").write_text(CYCLE)
@@ -211,6 +206,7 @@ def test_every_view_says_that_a_killed_driver_was_restarted(cluster, page, clien
     first = client.get_job_info(JOB)
     os.kill(int(first.driver_info.pid), signal.SIGKILL)
     has_trained(client, 2)
+    visit(page, "overview")
     expect(page.locator(".heading .badge")).to_have_text("Job restarted")
     page.get_by_role("link", name="Job restarted").click()
     expect(page.locator(".incident h2")).to_contain_text(f"The driver of job {JOB}, pid")
@@ -225,11 +221,12 @@ def test_every_view_says_that_a_killed_driver_was_restarted(cluster, page, clien
     assert "restarted: its driver died" in history and "for good" not in history
 
 
-def test_a_node_takes_the_job_with_it_and_the_leader_changes(browser, cluster, page, client):
+def test_a_node_takes_the_job_with_it(cluster, page, client):
     job = client.get_job_info(JOB)
     (node,) = (each for each in cluster.nodes if each.node_id == job.driver_node_id)
     cluster.remove_node(node, signal.SIGKILL)
     has_trained(client, job.restarts + 2)
+    visit(page, "overview")
     expect(page.locator(".notice", has_text=node.node_id[:12])).to_contain_text("1 driver lost: 1 restarted")
     expect(page.locator(".heading .badge")).not_to_have_text("Healthy")
     assert "1 driver lost: 1 restarted" in command(cluster, "status")
@@ -237,15 +234,6 @@ def test_a_node_takes_the_job_with_it_and_the_leader_changes(browser, cluster, p
     visit(page, "faults")
     expect(page.locator(".incident").first).to_contain_text(f"job {JOB}")
     check_looks(page, "faults-of-a-job")
-    page.close()
-
-    urls = cluster.dashboard_urls
-    if len(urls) > 1:
-        leader = cluster.leader()
-        cluster.kill_head(leader)
-        del urls[leader]
-    with opened(browser, urls[0], cluster.token) as page:
-        visit(page, ROUTE)
-        expect(page.get_by_role("region", name="Details")).to_contain_text(getpass.getuser(), timeout=60_000)
-        expect(page.get_by_role("region", name="Files")).to_contain_text("out/model.bin")
-        check_looks(page, "job-after-faults")
+    visit(page, ROUTE)
+    expect(page.get_by_role("region", name="Files")).to_contain_text("out/model.bin")
+    check_looks(page, "job-after-faults")

@@ -76,7 +76,8 @@ def opened(browser, url, token, look="light"):
 
 def visit(page, route):
     page.evaluate(
-        "route => new Promise(done => { addEventListener('hashchange', () => done()); location.hash = route })",
+        """route => location.hash === route ||
+          new Promise(done => { addEventListener("hashchange", () => done()); location.hash = route })""",
         f"#/{route}",
     )
     expect(page.locator("main")).to_have_attribute("aria-busy", "false")

@@ -23,7 +23,7 @@ from ftray.operations.admin.task_records import Counted, count_tasks, silent_own
 CANDIDATES = 100
 """How many of the first and of the last failed tasks are compared with a job's error."""
 MESSAGE_CHARS = 100
-"""The start of a message, which neither the job's nor a task's record has cut."""
+"""The start of a message, which the job's record has not cut."""
 
 
 def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TIMEOUT_S) -> Row:
@@ -49,24 +49,31 @@ def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TI
 
 def _cause(state: ClusterState, job_ids: Sequence[str], error: Row) -> Row | None:
     """The first task that failed with the driver's uncaught exception. Later ones may only have passed it on."""
-    lines = error["message"][:MESSAGE_CHARS].splitlines()
     for oldest_first in (True, False):
         rows = state.failures(job_ids, error["type"], CANDIDATES, oldest_first)
-        if alike := [row for row in rows if all(line in (row["error_message"] or "") for line in lines)]:
+        if alike := [row for row in rows if _has_message(row, error)] or [x for x in rows if _is_quoted(x, error)]:
             return min(alike, key=lambda row: (not row["worker_id"], row["end_time_ms"] or 0))
     return None
+
+
+def _has_message(task: Row, error: Row) -> bool:
+    return all(line in (task["error_message"] or "") for line in error["message"][:MESSAGE_CHARS].splitlines())
+
+
+def _is_quoted(task: Row, error: Row) -> bool:
+    """A task's record lacks the start of a long message. The driver's traceback still names the process."""
+    return f"{task['func_or_class_name']} failed (pid {task['worker_pid']}," in error["traceback"]
 
 
 def _gaps(view: ClusterView, job_ids: Sequence[str], tasks: Counted, is_earlier: bool) -> Iterator[str]:
     cut_short = sorted(each for answer in tasks.answers for each in answer.cut_short)
     if cut_short:
-        nodes = ", ".join(short(bytes.fromhex(node_id)) for node_id, _ in cut_short[:3]) + ", ..." * (
-            len(cut_short) > 3
-        )
+        nodes = ", ".join(short(bytes.fromhex(node_id)) for node_id, _ in cut_short[:3])
+        nodes += ", ..." if len(cut_short) > 3 else ""
         end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(max(time_s for _, time_s in cut_short)))
         yield (
-            f"The job lost {counted(len(cut_short), 'node')} from which it submitted tasks ({nodes}). What these "
-            f"recorded after {end} is missing, and their unfinished tasks count as cancelled."
+            f"The job lost {counted(len(cut_short), 'node')} from which it submitted tasks ({nodes}). What was "
+            f"recorded there after {end} is missing, and the unfinished tasks count as cancelled."
         )
     answered = {node.node_id for node in view.nodes}
     for job_id in job_ids:

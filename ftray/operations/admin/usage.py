@@ -48,7 +48,7 @@ class ClusterUsage:
             raise ValueError(f"there is no kind of process {kind!r:.100}: use one of {', '.join(KINDS)}")
         view = self._view()
         query = GetProcessUsage(
-            limit=check_limit(limit), job_ids=_checked_ids(job_ids), kind=kind, sort=SORTS[sort], functions=functions
+            limit=check_limit(limit), job_ids=self._drivers(job_ids), kind=kind, sort=SORTS[sort], functions=functions
         )
         answers = view.ask(query)
         measured = _functions(answers)
@@ -72,7 +72,7 @@ class ClusterUsage:
         `actor_usage` has the classes whose usage belongs to no single method."""
         found: dict[str, Row] = {}
         if answer["summary"]:
-            query = GetProcessUsage(job_ids=_checked_ids(self._state.drivers_of(job_id)), functions=True)
+            query = GetProcessUsage(job_ids=self._drivers([job_id or ""]), functions=True)
             found = _functions(self._view().without(answer["unanswered"]).ask(query))
         for name, entry in answer["summary"].items():
             entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
@@ -101,6 +101,12 @@ class ClusterUsage:
                 row |= _function_row(*used)
         return answer
 
+    def _drivers(self, job_ids: Sequence[str]) -> list[str]:
+        drivers = [driver for job_id in job_ids for driver in self._state.drivers_of(job_id)]
+        if unknown := [each for each in drivers if not JOB_ID.fullmatch(each)]:
+            raise ValueError(f"{unknown[0]!r:.100} is not a job id: see `ftray list jobs`")
+        return drivers
+
 
 def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
     """By node id, the query for the usage of those rows that have a live process there."""
@@ -118,13 +124,6 @@ def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
             limit=LIMIT_MAX,
         )
     return queries
-
-
-def _checked_ids(job_ids: Sequence[str]) -> list[str]:
-    for job_id in job_ids:
-        if job_id and not JOB_ID.fullmatch(job_id):
-            raise ValueError(f"{job_id!r:.100} is not a job id: see `ftray list jobs`")
-    return [job_id.lower() for job_id in job_ids if job_id]
 
 
 def _of_running_task(task: Row, process: Row) -> Row:

@@ -39,8 +39,7 @@ def test_output_is_read_from_a_copy_and_outlives_the_drain_of_all_its_nodes():
         job = JobTable(connection).get(job_id)
         (attempt,) = job.attempts
         name = job.log_name(attempt.incarnation)
-        head = cluster.heads[0]
-        head_logs = Path(head.session_dir, "logs", "jobs")
+        head_logs = Path(cluster.gcs_dir(0), "jobs")
         connection.ask([(cluster.endpoints[0], DeleteJobLogs([name]))], 10.0)
 
         # Its own node has only the end, as when its limit had made it delete the log while the job ran.

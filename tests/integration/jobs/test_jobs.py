@@ -342,8 +342,9 @@ def test_packages_stay_while_a_job_runs_and_nothing_stays_after_it(
     eventually(lambda: not connection.kv_scan(PACKAGES) and not connection.kv_scan(PACKAGE_USERS))
     JobTable(connection).prune(count_max=0)
     assert connection.kv_scan(JOB_SUBMISSIONS) == connection.kv_scan(JOB_LOG_TAILS) == {}
-    for node in cluster.list_all_nodes():
-        eventually(lambda node=node: not list(Path(node.session_dir, "logs", "jobs").iterdir()))  # type: ignore[misc]
+    folders = [Path(node.session_dir, "logs") for node in cluster.nodes]
+    folders += [Path(cluster.gcs_dir(index)) for index in range(len(cluster.heads))]
+    eventually(lambda: not [path for folder in folders for path in folder.glob("jobs/*")])
 
 
 def link() -> zipfile.ZipInfo:

@@ -159,13 +159,15 @@ def test_calls_that_end_with_the_job_s_actor_are_cancelled_and_later_failures_ar
     process = cluster.world.cluster.home.machine.spawn("driver", other_job)
     wait_until(lambda: not process.alive, 30, "the other job ends")
     time.sleep(1)
-    ftray.get(ftray.get_actor("caller", "kept").fail.remote())
+    caller = ftray.get_actor("caller", "kept")
+    ftray.get(caller.fail.remote())
     rows = listed(cluster, ("job_id", ended[0]))["rows"]
     states = {row["name"].rpartition(".")[2]: row["state"] for row in rows}
     assert (states["sleep"], states["nap"], states["parse"]) == ("CANCELLED", "CANCELLED", "FAILED")
     with connect(cluster) as connection:
         told = read_story(connection, ended[0])
     assert (told["summary"]["nap"]["state_counts"], told["first_failure"]["name"]) == ({"CANCELLED": 1}, "parse")
+    ftray.kill(caller)
 
 
 @simulated(cpus=2)

@@ -14,8 +14,8 @@ import { error, progressTable } from "./tasks.js";
 import { topUsage, usageTables } from "./usage.js";
 
 const idOf = (job) => job.submission_id || job.job_id;
-/** The earlier driver of a restarted job has a page of its own. */
-const scopeOf = (job) => (job.type === "SUBMISSION" ? job.submission_id : job.job_id);
+/** Selects a job on other pages. They would take a submission id such as 20270106 for a driver's. */
+export const scopeOf = (job) => (/^[0-9a-f]{8}$/i.test(idOf(job)) ? job.job_id : idOf(job));
 const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
 const runTime = (job) => (job.end_time || isActive(job) ? elapsed(job.start_time, job.end_time) : null);
 const remark = (job) => (["RUNNING", "SUCCEEDED"].includes(job.status) ? null : job.message);
@@ -65,7 +65,7 @@ function detailSources() {
   const output = follower((fromStart) => async (cursor) => get(path((await latest).row, "logs/read"), { cursor: cursor || (fromStart ? "" : "tail") }));
   return {
     job,
-    tasks: withJob((row) => source(`api/job_tasks/${encodeURIComponent(scopeOf(row))}`)),
+    tasks: withJob((row) => source(`api/job_tasks/${encodeURIComponent(idOf(row))}`)),
     usage: withJob((row) => (row.job_id ? topUsage(row.job_ids ?? row.job_id) : null)),
     faults: withJob((row) => (row.job_id ? source("api/incidents", { job_id: row.job_ids ?? row.job_id, limit: 5 }) : null)),
     output: Object.assign(withJob((row) => (row.submission_id ? output : null)), { periodMs: output.periodMs }),
@@ -114,7 +114,7 @@ function details(job, { tasks, usage, faults, output }) {
     profiler("job", idOf(job), job.status === "RUNNING"),
     job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
     jobFiles(idOf(job), job.status),
-    usage && usageTables(usage, job.job_id, 5).slice(isActive(job) ? 0 : 1),
+    usage && (isActive(job) || usage.functions.length > 0) && usageTables(usage, scope, 5).slice(isActive(job) ? 0 : 1),
     relatedFaults(faults),
   ];
 }

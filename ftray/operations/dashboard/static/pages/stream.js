@@ -5,6 +5,7 @@ import { clock, count, duration, number, sum } from "../format.js";
 import { absent, card, choice, empty, heading, scope, shortId } from "../parts.js";
 import { href, navigate, redraw, store } from "../store.js";
 import { UNZOOMED, selection, zoomButtons, zoomHandlers } from "../zoom.js";
+import { scopeOf } from "./jobs.js";
 
 const WINDOWS = [["10", "10 seconds"], ["60", "1 minute"], ["300", "5 minutes"], ["900", "15 minutes"], ["3600", "1 hour"], ["2592000", "30 days"]];
 /** A job is shown whole, however long ago it ran. */
@@ -45,7 +46,7 @@ export default {
 function jobChoice(jobs) {
   const chosen = store.params.job_id ?? "";
   const option = (job) => (job.submission_id
-    ? [job.submission_id, job.submission_id.slice(0, JOB_CHARS_MAX)]
+    ? [scopeOf(job), job.submission_id.slice(0, JOB_CHARS_MAX)]
     : [job.job_id, `${job.job_id} ${job.entrypoint.split(" ")[0].split("/").at(-1)}`.slice(0, JOB_CHARS_MAX)]);
   const newest = jobs.filter((job) => job.job_id).sort((a, b) => b.start_time - a.start_time);
   const options = new Map([["", "All"], ...newest.map(option)]);
