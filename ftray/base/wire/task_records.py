@@ -36,7 +36,7 @@ class Piece(msgspec.Struct, array_like=True, gc=False):
     job_id: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{8}\Z")]
     kind: Kind
     offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 59)]
-    """Its position in its log, which is the same in every copy."""
+    """The position of the piece in its log, which is the same in every copy."""
     count: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
     time_s: float
     """When its node got it."""

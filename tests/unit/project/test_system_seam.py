@@ -49,7 +49,7 @@ NOT_SIMULATED = {
     ),
     "the exit of a real interpreter": ("worker/execution/finalization.py",),
     "pruning of checkpoints": ("features/checkpoints/pruning.py", "features/checkpoints/run_recorder.py"),
-    "submitted jobs": ("driver/submitted.py", "raylet/admin/job_log_files.py"),
+    "submitted jobs": ("driver/submitted.py",),
     "TLS": ("base/wire/tls_setting.py", "base/wire/tls_folder.py", "base/wire/tls_throwaway.py"),
     "the dashboard": ("raylet/session/dashboard.py",),
     "clients outside the cluster": ("raylet/session/signals.py",),
