@@ -40,6 +40,7 @@ DELAY_S = 1.0
 PERIOD_S = 0.2
 SAMPLING_SHARE = 0.05
 STAGES_PERIOD_S = 2.0
+STAGES_PERIOD_MAX_S = 10.0
 STAGES_TIMEOUT_S = 3.0
 STAGES_SHOWN = 4
 
@@ -199,7 +200,8 @@ class Ticker:
         texts = tuple(visible(describe_stage(stage)) for stage in stages[:STAGES_SHOWN])
         for progress, count in awaited.items():
             progress.stages = texts if sum(stage["unfinished"] for stage in stages) > count else ()
-        self._stages_due_s = began_s + max(STAGES_PERIOD_S, (system.monotonic() - began_s) / SAMPLING_SHARE)
+        period_s = max(STAGES_PERIOD_S, (system.monotonic() - began_s) / SAMPLING_SHARE)
+        self._stages_due_s = began_s + min(period_s, STAGES_PERIOD_MAX_S)  # One slow read must not freeze the figures.
 
 
 def _identity(refs: Sequence[Any]) -> object:
