@@ -14,16 +14,16 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.base.wire.text import plain, visible
+from ftray.base.wire.text import last_drawn, plain, visible
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, yes_option
 from ftray.cli.job_access import confirmed, details_of, last_known, open_jobs, without_leader_wait
-from ftray.cli.listing import show_rows
+from ftray.cli.listing import show_rows, submitter_of
 from ftray.cli.options import (
     Amount,
     ByteSize,
@@ -34,7 +34,7 @@ from ftray.cli.options import (
     session_root_option,
 )
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
-from ftray.cli.tables import date_time
+from ftray.cli.tables import date_time, show_caveats
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.submissions import GRACE_S_MAX
 
@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from ftray.job_submission import JobDetails, JobSubmissionClient
 
 POLL_S = 0.1
+STAGES_SHOWN = 20
 STOP_WAIT_S = 120.0
+BAR_CHARS_MAX = 10_000
 ENV_FILE_BYTES_MAX = 1 << 20
 Answer = dict[str, Any]
 
@@ -117,10 +119,32 @@ def _show_status(job: Answer) -> None:
     )
     if job["message"] and job["status"] in ("PENDING", "RUNNING", "FAILED"):
         click.echo(plain(job["message"]))
+    if submitter := submitter_of(job):
+        click.echo(f"Submitted by {submitter}")
     if job["cost"]:
         from ftray.gcs.history.costs import describe_cost
 
         click.echo(f"Cost: {describe_cost(job['cost'])}")
+
+
+def _show_story(job: Answer) -> None:
+    from ftray.base.wire.stages import describe_stage
+
+    _show_status(job)
+    tasks = job["tasks"]
+    stages = sorted(tasks["summary"].values(), key=lambda each: (not each["unfinished"], -(each["wall_time_s"] or 0)))
+    if stages:
+        click.echo("Progress:")
+    for stage in stages[:STAGES_SHOWN]:
+        click.echo(f"  {visible(describe_stage(stage))}")
+    if len(stages) > STAGES_SHOWN:
+        click.echo(f"  and {len(stages) - STAGES_SHOWN:,} more functions: see `ftray summary tasks --job ID`")
+    if task := tasks["cause"] or tasks["first_failure"]:
+        label = "The error came from" if tasks["cause"] else "The first task to fail was"
+        click.echo(f"{label} {visible(task['name'])}: see `ftray get task {task['task_id']}`")
+    for gap in tasks["gaps"]:
+        click.echo(gap)
+    show_caveats(tasks | {"note": ""})
 
 
 def _show_submitted(job: Answer) -> None:
@@ -139,17 +163,29 @@ def _show_fetched(answer: Answer) -> None:
         click.echo("No node has a file that the job has written into its working directory.")
 
 
+def whole_lines(texts: Iterable[str]) -> Iterator[str]:
+    """For a pipe or a file, in which a line cannot be redrawn: a progress bar is held back until its line has ended."""
+    rest = ""
+    for text in texts:
+        ended, newline, rest = (rest + text).rpartition("\n")
+        yield last_drawn(ended + newline)
+        rest = last_drawn(rest) + "\r" * rest.endswith("\r")
+        if len(rest) > BAR_CHARS_MAX:
+            yield last_drawn(rest)
+            rest = ""
+    yield last_drawn(rest)
+
+
 def _output(texts: Iterable[str]) -> str:
     """Prints the output as it arrives; with `--json`, returns it instead."""
     if click.get_current_context().params["as_json"]:
         return "".join(texts)
     last = "\n"
-    for last in texts:
-        # Progress bars redraw their line with a carriage return.
-        text = ("\r" if sys.stdout.isatty() else "\n").join(map(plain, last.replace("\r\n", "\n").split("\r")))
+    for last in filter(None, texts if sys.stdout.isatty() else whole_lines(texts)):
+        text = "\r".join(map(plain, last.split("\r")))  # Progress bars redraw their line with a carriage return.
         sys.stdout.write(text.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
         sys.stdout.flush()
-    if last and not last.endswith("\n"):
+    if not last.endswith("\n"):
         click.echo()
     return ""
 
@@ -305,12 +341,13 @@ def submit(
 # --- the other commands -----------------------------------------------------------------------------------------------
 
 
-@_job_command("status", _show_status)
+@_job_command("status", _show_story)
 @click.argument("job_id")
 def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
-    """Show a job's status."""
+    """Show a job's status, the progress of each of its functions, and the task that has made it fail."""
     with open_jobs(connect) as jobs:
-        return last_known(jobs, job_id).model_dump()
+        job = last_known(jobs, job_id)
+        return job.model_dump() | {"tasks": jobs.story(job.submission_id or job_id)}
 
 
 @_job_command("logs", lambda answer: None)

@@ -60,7 +60,7 @@ def chromium():
 @contextmanager
 def opened(browser, url, token, look="light"):
     """A page that has followed a login link. It must throw nothing, and ask only its dashboard, without the token."""
-    with browser.new_context(**LOOKS[look]) as context:
+    with browser.new_context(**LOOKS[look], ignore_https_errors=url.startswith("https:")) as context:
         page = context.new_page()
         problems = []
         page.on("pageerror", lambda error: problems.append(error.stack))
@@ -76,7 +76,8 @@ def opened(browser, url, token, look="light"):
 
 def visit(page, route):
     page.evaluate(
-        "route => new Promise(done => { addEventListener('hashchange', () => done()); location.hash = route })",
+        """route => location.hash === route ||
+          new Promise(done => { addEventListener("hashchange", () => done()); location.hash = route })""",
         f"#/{route}",
     )
     expect(page.locator("main")).to_have_attribute("aria-busy", "false")

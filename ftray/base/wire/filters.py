@@ -6,7 +6,7 @@ from Python.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -53,6 +53,19 @@ def parse_filters(filters: Iterable[Any] | None, keys: Collection[str]) -> list[
             raise ValueError(f"the value for {key} has {len(text):,} characters; the limit is {VALUE_CHARS_MAX:,}")
         parsed.append(Filter(key.lower(), (text.encode(errors="replace").decode(),), predicate == "!="))
     return parsed
+
+
+def parse_search(search: str) -> tuple[str, ...]:
+    """The words that a row must have. Raises ValueError."""
+    words = tuple(as_text(search).encode(errors="replace").decode().split())
+    if len(search) > VALUE_CHARS_MAX or len(words) > FILTERS_MAX:
+        raise ValueError(f"a search takes at most {FILTERS_MAX} words and {VALUE_CHARS_MAX:,} characters")
+    return words
+
+
+def has_words(row: Mapping[str, Any], words: Collection[str]) -> bool:
+    text = " ".join(as_text(value) for value in row.values() if type(value) in (str, int)) if words else ""
+    return all(word in text for word in words)
 
 
 def check_limit(limit: object) -> int:

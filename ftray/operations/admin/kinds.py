@@ -27,7 +27,8 @@ KINDS = {
         "name",
     ),
     "jobs": _kind(
-        "job_id submission_id type status state entrypoint namespace node_id pid error_type driver_exit_code",
+        "job_id submission_id type status state entrypoint namespace node_id pid error_type driver_exit_code "
+        "submitter_user submitter_host",
         "submission_id",
     ),
     "nodes": _kind("node_id state hostname node_name node_ip endpoint pid is_head_node suspect avoided"),
@@ -65,8 +66,8 @@ _FLAGS = (
     "success",
 )  # fmt: skip
 _VALUES = {
-    ("tasks", "state"): "PENDING SUBMITTED RUNNING FINISHED FAILED PENDING_ARGS_AVAIL PENDING_NODE_ASSIGNMENT "
-    "SUBMITTED_TO_WORKER",
+    ("tasks", "state"): "PENDING SUBMITTED RUNNING FINISHED FAILED CANCELLED PENDING_ARGS_AVAIL "
+    "PENDING_NODE_ASSIGNMENT SUBMITTED_TO_WORKER",
     ("tasks", "type"): "NORMAL_TASK ACTOR_TASK ACTOR_CREATION_TASK",
     ("actors", "state"): "PENDING PLACING ALIVE RESTARTING PARKED DEAD PENDING_CREATION",
     ("jobs", "state"): "PENDING RUNNING FINISHED",

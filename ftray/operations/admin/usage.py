@@ -12,12 +12,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.base.wire.filters import LIMIT_MAX, check_limit
-from ftray.base.wire.node_queries import GetProcessUsage, ListTasks, UsageSort
+from ftray.base.wire.node_queries import GetProcessUsage, UsageSort
 from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
-from ftray.operations.admin.nodes import Answers, ClusterView, process_rows, read_view
+from ftray.operations.admin.nodes import Answers, process_rows, read_view
 from ftray.operations.admin.rows import Row
 from ftray.operations.admin.state import JOB_ID, ClusterState
+from ftray.operations.admin.task_records import count_tasks
 from ftray.operations.admin.task_rows import wall_times
 
 if TYPE_CHECKING:
@@ -47,11 +48,12 @@ class ClusterUsage:
             raise ValueError(f"there is no kind of process {kind!r:.100}: use one of {', '.join(KINDS)}")
         view = self._view()
         query = GetProcessUsage(
-            limit=check_limit(limit), job_ids=_checked_ids(job_ids), kind=kind, sort=SORTS[sort], functions=functions
+            limit=check_limit(limit), job_ids=self._drivers(job_ids), kind=kind, sort=SORTS[sort], functions=functions
         )
         answers = view.ask(query)
         measured = _functions(answers)
-        wall_s = self._wall_times(view, query.job_ids) if functions else {}
+        # Wall times come from the tasks' owners, which know the time of every task and call.
+        wall_s = wall_times(count_tasks(view, query.job_ids).answers, query.job_ids) if functions else {}
         by_function: list[Row] = [
             {"name": name, "wall_time_s": wall_s.get(name), **measured.get(name, dict.fromkeys(FUNCTION_KEYS))}
             for name in dict.fromkeys((*measured, *(wall_s if sort == "wall" else ())))
@@ -70,7 +72,7 @@ class ClusterUsage:
         `actor_usage` has the classes whose usage belongs to no single method."""
         found: dict[str, Row] = {}
         if answer["summary"]:
-            query = GetProcessUsage(job_ids=_checked_ids([self._state.driver_of(job_id) or ""]), functions=True)
+            query = GetProcessUsage(job_ids=self._drivers([job_id or ""]), functions=True)
             found = _functions(self._view().without(answer["unanswered"]).ask(query))
         for name, entry in answer["summary"].items():
             entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
@@ -99,14 +101,11 @@ class ClusterUsage:
                 row |= _function_row(*used)
         return answer
 
-    def _wall_times(self, view: ClusterView, job_ids: Sequence[str]) -> dict[str, float]:
-        """Wall times come from the tasks' owners, which know the time of every task and call."""
-        totals: dict[str, float] = {}
-        for job_id in dict.fromkeys(job_ids or [""]):
-            nodes = [answer for _, answer in view.ask(ListTasks(job_id=job_id))]
-            for name, wall_s in wall_times(nodes, job_id).items():
-                totals[name] = round(totals.get(name, 0.0) + wall_s, 3)
-        return totals
+    def _drivers(self, job_ids: Sequence[str]) -> list[str]:
+        drivers = [driver for job_id in job_ids for driver in self._state.drivers_of(job_id)]
+        if unknown := [each for each in drivers if not JOB_ID.fullmatch(each)]:
+            raise ValueError(f"{unknown[0]!r:.100} is not a job id: see `ftray list jobs`")
+        return drivers
 
 
 def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
@@ -125,13 +124,6 @@ def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
             limit=LIMIT_MAX,
         )
     return queries
-
-
-def _checked_ids(job_ids: Sequence[str]) -> list[str]:
-    for job_id in job_ids:
-        if job_id and not JOB_ID.fullmatch(job_id):
-            raise ValueError(f"{job_id!r:.100} is not a job id: see `ftray list jobs`")
-    return [job_id.lower() for job_id in job_ids if job_id]
 
 
 def _of_running_task(task: Row, process: Row) -> Row:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import io
 import json
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import zipfile
@@ -117,6 +119,7 @@ def test_a_job_runs_with_its_files_on_a_node_that_is_no_head(
     assert "from a task" in logs
     assert (job.status, job.type, job.driver_exit_code) == (JobStatus.SUCCEEDED, JobType.SUBMISSION, 0)
     assert (job.metadata, job.driver_node_id) == ({"team": "a"}, cluster.nodes[0].node_id)
+    assert (job.submitter_user, job.submitter_host) == (getpass.getuser(), socket.gethostname())
     assert job.job_id is not None
     assert client.get_job_info(job.job_id) == job
     assert [each for each in client.list_jobs() if each.job_id == job.job_id] == [job]
@@ -156,6 +159,11 @@ def test_a_restarted_job_that_fails_has_one_outcome_everywhere(cluster: Cluster,
         True,
         "The entrypoint failed with exit code 255.",
     )
+    assert [each["restarted"] for each in jobs if each["submission_id"] == "twice"] == [False, True]
+    submitter = f"{getpass.getuser()}@{socket.gethostname()}"
+    assert f"Submitted by {submitter}" in cli(cluster, "status", "twice").stdout
+    (line,) = (each for each in cli(cluster, "list").stdout.splitlines() if " twice " in each)
+    assert submitter in line
 
 
 @slow
@@ -334,8 +342,9 @@ def test_packages_stay_while_a_job_runs_and_nothing_stays_after_it(
     eventually(lambda: not connection.kv_scan(PACKAGES) and not connection.kv_scan(PACKAGE_USERS))
     JobTable(connection).prune(count_max=0)
     assert connection.kv_scan(JOB_SUBMISSIONS) == connection.kv_scan(JOB_LOG_TAILS) == {}
-    for node in cluster.list_all_nodes():
-        eventually(lambda node=node: not list(Path(node.session_dir, "logs", "jobs").iterdir()))  # type: ignore[misc]
+    folders = [Path(node.session_dir, "logs") for node in cluster.nodes]
+    folders += [Path(cluster.gcs_dir(index)) for index in range(len(cluster.heads))]
+    eventually(lambda: not [path for folder in folders for path in folder.glob("jobs/*")])
 
 
 def link() -> zipfile.ZipInfo:
