@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+from chaos.harness.driver_leaks import in_driver
 from chaos.programs.probe import Probe
 from chaos.programs.records import FaultSummary
 from chaos.programs.steps import Program, Shape
@@ -23,7 +24,7 @@ from ftray.base.wire.node_queries import GetNode
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
-from ftray.chaos.leaks import in_driver, in_nodes, waited
+from ftray.chaos.leaks import in_nodes, waited
 from ftray.chaos.target import DRAIN_S, FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess

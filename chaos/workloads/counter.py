@@ -17,8 +17,9 @@ import ftray
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import ExactlyOnceCounter
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext
-from ftray.chaos.workloads.clients import Clients
+
+from .base import Workload, WorkloadContext
+from .clients import Clients
 
 CLIENTS = 3
 CALLS = 25

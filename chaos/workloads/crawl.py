@@ -17,7 +17,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 from typing import Any
 
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+from .base import Workload, WorkloadContext, WrongResultError
 
 PAGES = 1_200
 LINKS = 10

@@ -19,11 +19,12 @@ from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import CasRegister, ExactlyOnceCounter, FifoQueue
 from ftray.chaos.fault_log import FaultLog
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext
-from ftray.chaos.workloads.clients import Clients, UnknownOutcomeError
 from ftray.exceptions import ActorDiedError, NodeDiedError, OutOfMemoryError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from .base import Workload, WorkloadContext
+from .clients import Clients, UnknownOutcomeError
 
 CLIENTS = 4
 CALLS = 40

@@ -19,8 +19,9 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 ROUND_S = 2.0
 WORK_S = 0.1

@@ -10,7 +10,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+from .base import Workload, WorkloadContext, WrongResultError
 
 TOLERANCE = 1e-5
 

@@ -10,9 +10,10 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.util.placement_group import get_current_placement_group, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 BUNDLES = 3
 CPUS = 0.05

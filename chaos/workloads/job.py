@@ -13,7 +13,6 @@ from importlib import import_module
 
 from ftray.chaos.control import connect
 from ftray.chaos.workloads import JOB_NODE_LABELS
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.gcs.state.commands import KillActor
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.connection import ClusterConnection
@@ -21,6 +20,8 @@ from ftray.operations.admin.job_logs import JobLogs
 from ftray.operations.admin.job_records import SUCCEEDED, Job, JobRequest
 from ftray.operations.admin.jobs import JobTable
 from ftray.operations.jobs.submitter import JobSubmitter
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 count_hits = import_module("ftray.chaos.workloads.count_hits")  # mypy knows this folder by another name.
 

@@ -18,8 +18,9 @@ import ftray
 from ftray.chaos.checkers import models
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import WorkloadContext
-from ftray.chaos.workloads.clients import Clients
+
+from .base import WorkloadContext
+from .clients import Clients
 
 CLIENTS = 3
 CALL_S = 0.005

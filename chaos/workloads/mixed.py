@@ -10,7 +10,8 @@ from dataclasses import replace
 from importlib import import_module
 
 from ftray.chaos.workloads import WORKLOADS
-from ftray.chaos.workloads.base import Workload, WorkloadContext
+
+from .base import Workload, WorkloadContext
 
 SIZE_MB = 32
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from random import Random
 
 import ftray
-from ftray.chaos.workloads.base import Workload, WorkloadContext
 
+from .base import Workload, WorkloadContext
 from .journaled import Call, use
 
 CALLS = 25

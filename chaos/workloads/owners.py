@@ -14,8 +14,9 @@ from typing import Any
 import ftray
 from ftray.chaos.fault_log import FaultLog
 from ftray.chaos.trace import OWNER, clock_ms, mark_resumed, traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.exceptions import ObjectLostError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 STEPS = 15
 KEPT = 4

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from random import Random
 
-from ftray.chaos.workloads.base import Workload, WorkloadContext
-
+from .base import Workload, WorkloadContext
 from .journaled import Call, use
 
 CALLS = 25

@@ -23,8 +23,9 @@ from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.features.core import get_core
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 AFTERMATH_MS = 500.0
 """How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""

@@ -14,13 +14,14 @@ from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import KeyValue
 from ftray.chaos.control import connect
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext
-from ftray.chaos.workloads.clients import Clients
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CHAOS_REGISTRY
 from ftray.gcs.state.tables import Code
 from ftray.operations.admin.connection import ClusterConnection
+
+from .base import Workload, WorkloadContext
+from .clients import Clients
 
 CLIENTS = 4
 CALLS = 30

@@ -12,7 +12,8 @@ import zlib
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 PARTS = 4
 PIECE_BYTES = 300_000

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 if TYPE_CHECKING:
     from numpy import ndarray

@@ -12,7 +12,8 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 STEPS = 8
 WIDTH = 4

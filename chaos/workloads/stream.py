@@ -12,7 +12,8 @@ from collections.abc import Iterator
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 STREAMS = 3
 ITEMS = 12

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 if TYPE_CHECKING:
     from numpy import ndarray

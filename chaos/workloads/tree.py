@@ -9,7 +9,8 @@ import time
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 WIDTH = 4
 DEPTH = 2

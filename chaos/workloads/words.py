@@ -10,7 +10,8 @@ from pathlib import Path
 
 from ftray.chaos.demo import job
 from ftray.chaos.demo.counting import differences
-from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+
+from .base import Workload, WorkloadContext, WrongResultError
 
 FILES = 24
 FILE_BYTES_MAX = 60_000

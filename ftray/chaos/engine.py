@@ -1,7 +1,8 @@
 """Runs a suite: starts a cluster and a workload, injects faults, and runs the checks.
 
-Role: shell. `scripts/engine.py` extends it for users' programs. The phases are `record.PHASES`. Everything runs in the
-caller's thread, except waiting for replacements and writing to the control service (`control.GcsProbe`).
+Role: shell. `scripts/engine.py` completes it for users' programs, and `chaos/harness/engine.py` for the shipped
+workloads. The phases are `record.PHASES`. Everything runs in the caller's thread, except waiting for replacements and
+writing to the control service (`control.GcsProbe`).
 
 Rules
 - A workload that fails before the first fault says nothing about faults: the run is broken, not failed.
@@ -15,16 +16,16 @@ from __future__ import annotations
 
 import datetime
 import functools
-import itertools
 import os
 import platform
 import random
 import secrets
 import time
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from ftray import VERSION
 from ftray.base.wire.domains import MARKET_LABEL, SPOT
@@ -32,10 +33,10 @@ from ftray.chaos import final_checks, harness_errors, judging, leaks, machines, 
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import GcsProbe
+from ftray.chaos.driver import Driver
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
-from ftray.chaos.program import Driver, DriverSpec, Program
 from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
 from ftray.chaos.target import FaultContext
@@ -46,16 +47,14 @@ from ftray.exceptions import FtrayError
 from ftray.raylet.session import dir_lock, scratch, signals
 from ftray.raylet.session.machine import usable_cpus
 
+D = TypeVar("D", bound=Driver)
+
 STEP_S = 0.005
 SAMPLE_MS = 100.0
 SAMPLES_MAX = 20_000
 """Beyond this, every other sample is dropped and the sampling rate is halved, so a week fits into a report."""
 CONVERGE_S = 60.0
-"""The time that the workload has to finish after the last fault, in addition to `CONVERGE_ROUNDS`."""
-CONVERGE_ROUNDS = 4
-"""The number of rounds whose duration is added to `CONVERGE_S`."""
-S_PER_MB = 0.1
-"""Extra time for a round, per megabyte. A small machine needs minutes to sort 2 GB."""
+"""The time that the workload has to finish after the last fault."""
 GRACE_S = 30.0
 """How long faults are retried after the planned end and after the last injected fault."""
 GONE_S = 5.0
@@ -64,11 +63,6 @@ USAGES = 200
 USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
 """How long trace entries are kept. No fault needs older ones."""
-HARNESS_MODULES = (
-    "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "chaos.programs", "ftray.chaos.workloads.base",
-)  # fmt: skip
-"""The modules that workers of shipped workloads inherit from their node. Importing them would count as recovery
-time."""
 EMULATED = {
     "delay": "delay is emulated inside the processes, not by a network",
     "fill-disk": "the full disk is emulated: the victim's writes fail with ENOSPC",
@@ -88,7 +82,7 @@ class InvalidRunError(Exception):
         super().__init__("\n".join([text, *details]))
 
 
-class Engine:
+class Engine(ABC, Generic[D]):
     """One run. `name` and `command` go into the report. `hooks` run in all cluster processes, like those of `NodeSpec`;
     tests plant defects with them. `against` is the address of an existing cluster to use."""
 
@@ -115,7 +109,6 @@ class Engine:
             duration_s=suite.duration_s,
             counted="tasks" if suite.workload.traced else "rounds",
         )
-        self._more_s = suite.workload.size_mb * S_PER_MB
         self._converge_s = CONVERGE_S
         self._watchers = watchers
         self._hooks = list(hooks)
@@ -124,8 +117,8 @@ class Engine:
         self._rng = random.Random(seed)
         self._sample_ms = SAMPLE_MS
         self._mark = secrets.token_hex(8)
-        self._drivers: list[Driver] = []
-        self._killed: list[Driver] = []
+        self._drivers: list[D] = []
+        self._killed: list[D] = []
         """Drivers that were killed and replaced."""
         self._node_pids: dict[str, int] = {}
         self._used: dict[str, list[judging.Usage]] = {}
@@ -170,6 +163,36 @@ class Engine:
             run.phases[-1].end_ms = self._now()
         self._notify("end")
         return run
+
+    # --- what depends on the kind of workload -------------------------------------------------------------------------
+
+    @abstractmethod
+    def _driver(self, context: FaultContext, number: int) -> D:
+        """Creates the driver with that number."""
+
+    @abstractmethod
+    def _calibrate(self, context: FaultContext) -> None:
+        """Runs the workload without faults. Raises InvalidRunError if it fails."""
+
+    @abstractmethod
+    def _converge(self, context: FaultContext) -> None:
+        """Lets the workload finish after the faults."""
+
+    @abstractmethod
+    def _results(self, context: FaultContext) -> Iterator[Check]:
+        """The checks of the workload's results."""
+
+    @abstractmethod
+    def _rounds_ms(self) -> list[tuple[float, float]]:
+        """The start and end of each round."""
+
+    @abstractmethod
+    def _finished_count(self) -> int:
+        """How many of the things that `Run.counted` names have finished."""
+
+    @abstractmethod
+    def _measured(self, context: FaultContext) -> dict[int, str]:
+        """The processes that must not grow, with their names."""
 
     # --- phases -------------------------------------------------------------------------------------------------------
 
@@ -228,12 +251,9 @@ class Engine:
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
         """The hooks of the node or head with that name."""
-        workload = self.suite.workload
         hooks = list(self._hooks)
-        if not workload.traced:
+        if not self.suite.workload.traced:
             hooks.append((task_marks.HOOK, trace))
-        if not workload.is_users and not name.startswith("head"):
-            hooks += [("ftray.chaos:import_shipped", module) for module in HARNESS_MODULES]
         return hooks
 
     def _machines(self) -> Machines | None:
@@ -249,43 +269,10 @@ class Engine:
                 self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
         return None if why_not else Machines()
 
-    def _driver(self, context: FaultContext, number: int) -> Driver:
-        spec = self.suite.workload
-        driver_spec = DriverSpec(
-            spec.name,
-            number,
-            self.run.seed,
-            context.trace.path,
-            context.folder,
-            context.cluster.endpoints,
-            spec.size_mb,
-            [hook for hook in context.cluster.hooks_of(context.home.name) if hook[0] != task_marks.HOOK],
-        )
-        log = os.path.join(context.folder, f"driver-{number}.log")
-        return Program(driver_spec, self._environ(context), log, context.cluster.inside(context.home.name))
-
     def _environ(self, context: FaultContext) -> dict[str, str]:
         """Points a driver to its node."""
         home = context.home.session_dir
         return {**context.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
-
-    def _calibrate(self, context: FaultContext) -> None:
-        """Each driver runs one round without faults."""
-        self._phase("calibrate")
-        begun = time.monotonic()
-        limit_s = self.suite.workload.round_s + self._more_s
-        while not all(driver.rounds for driver in self._drivers):
-            self._step(context)
-            for driver in self._drivers:
-                if driver.problem is not None:
-                    raise InvalidRunError(
-                        f"the workload fails without any fault: {driver.problem.text}", driver.problem.details
-                    )
-            if time.monotonic() > begun + limit_s:
-                text = f"the workload did not finish a round within {limit_s:g} s, without any fault"
-                advice = "If it needs longer, raise round_s under [workload] in a suite file."
-                raise InvalidRunError(text, [*self._drivers[0].log_tail(), advice])
-        self._converge_s += CONVERGE_ROUNDS * (time.monotonic() - begun)
 
     def _inject_faults(self, context: FaultContext) -> None:
         self._phase("faults")
@@ -301,7 +288,7 @@ class Engine:
             if least and all(driver.rounds >= enough for driver, enough in zip(self._drivers, rounds, strict=True)):
                 campaign.shorten()
                 break
-            if any(driver.problem for driver in self._drivers):
+            if any(driver.failed for driver in self._drivers):
                 break
             if (
                 clock_ms() > end_ms
@@ -312,20 +299,9 @@ class Engine:
             if clock_ms() > max(end_ms, campaign.busy_ms) + GRACE_S * 1000:
                 break
         for fault in campaign.faults:
-            if fault.at_ms is None and any(driver.problem for driver in self._drivers):
+            if fault.at_ms is None and any(driver.failed for driver in self._drivers):
                 fault.why_not = OVER
         campaign.stop()
-
-    def _converge(self, context: FaultContext) -> None:
-        """After the faults, each driver runs one more round to show that the cluster works."""
-        self._phase("converge")
-        deadline = time.monotonic() + self._converge_s
-        self._settle(context)
-        last_ms = max((fault.until_ms or 0.0 for fault in self.run.faults), default=0.0)
-        for driver in self._drivers:
-            driver.finish(self._zero_ms + last_ms)
-        while not all(driver.is_idle for driver in self._drivers) and time.monotonic() < deadline:
-            self._step(context)
 
     def _settle(self, context: FaultContext) -> None:
         """Waits until the faults are over and their victims are replaced."""
@@ -359,25 +335,12 @@ class Engine:
         if not self._against:
             found = context.logs.exceptions()
             self._add(judging.checked("logs", "no head or node has logged an exception", "ftray has a defect", found))
-        for driver in self._drivers:
-            driver.leave(GONE_S)
 
     def _hits(self) -> Check:
         return judging.hits(self.suite, self.run)
 
-    def _results(self, context: FaultContext) -> Iterator[Check]:
-        return final_checks.results([*self._drivers, *self._killed], self._converge_s)
-
     def _recoveries(self) -> Check | None:
         return judging.recoveries(self.suite, self.run)
-
-    def _rounds_ms(self) -> list[tuple[float, float]]:
-        """The start and end of each round."""
-        return [
-            (begin - self._zero_ms, end - self._zero_ms)
-            for driver in (*self._drivers, *self._killed)
-            for begin, end in itertools.pairwise(driver.ends_ms)
-        ]
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
@@ -415,13 +378,6 @@ class Engine:
                 self._sample_ms *= 2
             self._record("sample", samples, Sample(self._now(), self._finished_count(), context.gcs_probe.acknowledged))
         time.sleep(STEP_S)
-
-    def _finished_count(self) -> int:
-        return self._history.ended_count
-
-    def _measured(self, context: FaultContext) -> dict[int, str]:
-        """The processes that must not grow, with their names."""
-        return context.roots()
 
     def _measure(self, context: FaultContext) -> None:
         """Samples the processes that existed before the first fault. Later ones start empty and may grow."""

@@ -5,15 +5,12 @@ Role: shell. Checks that need only the record are in `judging.py`.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from ftray.chaos import judging
 from ftray.chaos.control import connect
 from ftray.chaos.leaks import in_nodes, waited
-from ftray.chaos.program import Driver
-from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
+from ftray.chaos.record import Check
 from ftray.chaos.target import FaultContext
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor, RemoveGroup
@@ -21,40 +18,6 @@ from ftray.gcs.state.tables import ActorState, GroupState, Table
 
 ANSWER_S = 60.0
 LEFT_S = 10.0
-_WORDS = {
-    RESULTS: ("{:,} rounds, all correct", "the workload failed or got a wrong result"),
-    LINEARIZABLE: ("{:,} operations, all linearizable", "a history is not linearizable"),
-    EXACTLY_ONCE: ("{:,} increments, each counted once", "a counter has missed a call, or counted one twice"),
-}
-"""The text of each check when it passes and when it fails."""
-
-
-def results(drivers: Sequence[Driver], limit_s: float) -> Iterator[Check]:
-    """The workload's checks of its results and histories. `drivers` includes the killed ones. They had `limit_s` to
-    finish."""
-    counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
-    problems: dict[str, list[str]] = {}
-    for driver in drivers:
-        name = f"driver {driver.number}"
-        problem = driver.problem
-        counts.update(driver.judged)
-        if problem is not None:
-            lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
-            problems.setdefault(problem.check, []).extend(lines)
-        elif not driver.is_idle:
-            lines = [f"{name} did not finish within {limit_s:.0f} s after the last fault"]
-            problems.setdefault(RESULTS, []).extend(lines + driver.log_tail())
-    for check, (good, bad) in _WORDS.items():
-        if check in problems:
-            yield Check(check, "failed", bad, problems[check])
-        elif check == LINEARIZABLE and counts[UNSEARCHED]:
-            gap = f"{NOT_CHECKED}{counts[UNSEARCHED]:,} operations, in histories that were too hard to search"
-            if counts[check]:
-                yield Check(check, "held", good.format(counts[check]), [gap])
-            else:
-                yield Check(check, "undecided", gap)
-        elif check in counts:
-            yield Check(check, "held", good.format(counts[check]))
 
 
 def writes(context: FaultContext) -> Check:
@@ -83,7 +46,7 @@ def remove_detached(context: FaultContext) -> None:
 
 def leaks(context: FaultContext, owns_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `owns_nodes`: only the workload uses the nodes."""
-    if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
+    if not all(driver.is_idle and not driver.failed for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
     if not owns_nodes and all(driver.left is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the cluster is shared, and the program has exited")

@@ -1,11 +1,10 @@
-"""Finds leaks in a driver and in live nodes, and processes that outlive the cluster.
+"""Finds leaks in live nodes, and processes that outlive the cluster.
 
 Role: shell. A cluster frees things a moment after their last use, so callers look through `waited`.
 """
 
 from __future__ import annotations
 
-import gc
 import mmap
 import os
 import time
@@ -17,7 +16,6 @@ from ftray.base import system
 from ftray.base.wire.node_queries import GetMemory, GetNode, ListActorStates
 from ftray.chaos.judging import Usage
 from ftray.exceptions import CHAOS_VARIABLE
-from ftray.features.core import get_core
 from ftray.raylet.session import dir_lock
 
 if TYPE_CHECKING:
@@ -35,27 +33,6 @@ def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
     deadline = system.monotonic() + timeout_s
     while (found := look()) and system.monotonic() < deadline:
         time.sleep(POLL_S)
-    return found
-
-
-def in_driver() -> list[str]:
-    """Returns one line for each kind of leak in this driver, whose workload has finished: references, pins, tasks."""
-    core = get_core()
-    gc.collect()
-    with core.runtime.lock:
-        core.runtime.process_releases()
-        core.runtime.flush()
-        # Objects pickled out of band are pinned permanently and are not leaks.
-        entries = [object_id.hex() for object_id, entry in core.runtime.entries.items() if not entry.pinned]
-        pins = len(core.objects.pins)
-        unfinished = core.submitter.table.waiting
-    found = []
-    if entries:
-        found.append(f"{len(entries)} references, including {entries[0]}")
-    if pins:
-        found.append(f"{pins} pinned objects")
-    if unfinished:
-        found.append(f"{unfinished} unfinished tasks")
     return found
 
 

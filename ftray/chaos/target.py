@@ -15,7 +15,7 @@ import signal
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -26,7 +26,7 @@ from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
-from ftray.chaos.program import Driver
+from ftray.chaos.driver import Driver
 from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 from ftray.exceptions import FtrayError
@@ -81,7 +81,7 @@ class FaultContext:
     cluster: Cluster
     trace: TraceReader
     gcs_probe: GcsProbe
-    drivers: list[Driver]
+    drivers: Sequence[Driver]
     rng: random.Random
     home: NodeProcess
     traced: bool

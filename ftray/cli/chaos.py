@@ -319,11 +319,12 @@ def _confirm_faults(address: str, as_json: bool) -> None:
         fail(as_json, failure)
 
 
-def _engine(suite: Suite, default_plan: bool, untimed: bool) -> Callable[..., Engine]:
-    from ftray.chaos.engine import Engine
+def _engine(suite: Suite, default_plan: bool, untimed: bool) -> Callable[..., Engine[Any]]:
+    from ftray.chaos import import_shipped
 
     if not suite.workload.is_users:
-        return Engine
+        shipped: type[Engine[Any]] = import_shipped("chaos.harness.engine").WorkloadEngine
+        return shipped
     from ftray.chaos.scripts.engine import AimedEngine, ScriptEngine
 
     if default_plan:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.chaos import compared_files
-from ftray.chaos.program import Driver
+from ftray.chaos.driver import Driver
 from ftray.chaos.scripts.launcher import CODE, Launch
 from ftray.chaos.suite import WorkloadSpec
 from ftray.chaos.trace import clock_ms

@@ -70,7 +70,7 @@ SPARED_IN_EXISTING_CLUSTER = (
 )
 
 
-class ScriptEngine(Engine):
+class ScriptEngine(Engine[ScriptDriver]):
     """A run of a suite whose workload is a user's program."""
 
     _reads_written = False
@@ -154,7 +154,7 @@ class ScriptEngine(Engine):
             elif self._repeating and not driver.over:
                 while driver.finished:
                     self._take(driver, self._with_facts(driver.finished.pop()))
-                if driver.problem is None:
+                if not driver.failed:
                     self._start(driver)
 
     def _start(self, driver: ScriptDriver, will_restart: bool = False) -> None:
@@ -308,7 +308,7 @@ class ScriptEngine(Engine):
         label = f"run {len(self._judge.trials) + 1}"
         self._judge.add(Trial(done.observation, hits, label))
         if failure := failure_of(done.observation, under_faults=True):
-            driver.fail(failure.text)
+            driver.failed = True
             if not hits:
                 details = [f"{label}, which no fault struck", *failure.details]
                 self._spontaneous = self._spontaneous or Check(RESULTS, "failed", failure.text, details)
@@ -322,7 +322,7 @@ class ScriptEngine(Engine):
                 self._step(context)
             while driver.finished:
                 self._take(driver, self._with_facts(driver.finished.pop()))
-        if not any(driver.problem for driver in self._scripts):
+        if not any(driver.failed for driver in self._scripts):
             self._take(self._scripts[0], self._run_once(context))
             self._confirm(context, [_pause(site.name, 1) for site in self._sites[:1]], REPEATS_MAX)
 

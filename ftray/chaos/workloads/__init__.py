@@ -1,7 +1,7 @@
 """The table of workloads: programs that run under faults and verify their own results.
 
-Role: a table. The workloads are in the top-level `chaos/workloads/`, which is on this package's search path; this
-directory has their shared code. `program.py` runs each in a process of its own.
+Role: a table. The workloads are in the top-level `chaos/workloads/`, which is on this package's search path.
+`chaos/harness/program.py` runs each in a process of its own.
 """
 
 from __future__ import annotations

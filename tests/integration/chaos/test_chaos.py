@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.processes import MARK, ROOT, is_running, kill_marked, marked, wait_for_none, wait_until
 
-from ftray.chaos.program import DriverSpec, Program
+from chaos.harness.program import DriverSpec, Program
 from ftray.chaos.record import Run, decode
 from ftray.raylet.session import signals
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import ftray
-from ftray.chaos.engine import Engine
+from chaos.harness.engine import WorkloadEngine
 from ftray.chaos.scripts.engine import AimedEngine
 from ftray.chaos.suite import Suite, WorkloadSpec, read
 from ftray.chaos.suites import of_program
@@ -25,11 +25,13 @@ def test_a_cluster_is_broken_only_if_it_allows_that(allowed: int, monkeypatch: p
     monkeypatch.setenv("FTRAY_CHAOS_ALLOWED", "1")  # here, which says nothing of the cluster
     with Cluster(heads=1, nodes=1, config={"chaos_allowed": allowed}) as cluster:
         monkeypatch.setenv("FTRAY_SESSION_ROOT", cluster.session_root)
-        run = Engine(killing("worker"), "test", 1, "", against=cluster.address).go()
+        run = WorkloadEngine(killing("worker"), "test", 1, "", against=cluster.address).go()
         if allowed:
             assert run.outcome == "held", run.error or run.checks
             assert [fault.at_ms is not None for fault in run.faults] == [True]
-            run = Engine(killing("node"), "test", 1, "", against=cluster.address).go()  # who would start another one?
+            run = WorkloadEngine(
+                killing("node"), "test", 1, "", against=cluster.address
+            ).go()  # who would start another one?
             assert run.outcome == "broken" and "'kill node' needs a cluster" in run.error
         else:
             assert run.outcome == "broken" and "does not allow faults" in run.error
@@ -38,7 +40,7 @@ def test_a_cluster_is_broken_only_if_it_allows_that(allowed: int, monkeypatch: p
 
 
 def test_where_no_cluster_runs_nothing_happens() -> None:
-    run = Engine(killing("worker"), "test", 1, "", against="127.0.0.1:1").go()
+    run = WorkloadEngine(killing("worker"), "test", 1, "", against="127.0.0.1:1").go()
     assert run.outcome == "broken" and "no cluster at 127.0.0.1:1" in run.error
 
 

@@ -12,7 +12,7 @@ import pytest
 from support.plants import chaos_plants
 from support.processes import ROOT
 
-from ftray.chaos.engine import Engine
+from chaos.harness.engine import WorkloadEngine
 from ftray.chaos.suite import read
 from ftray.chaos.suites import FOLDER
 
@@ -113,6 +113,6 @@ def test_a_planted_defect_is_found(defect: Planted, monkeypatch: pytest.MonkeyPa
     assert hasattr(chaos_plants, defect.name)
     monkeypatch.setenv("PYTHONPATH", f"{ROOT}{os.pathsep}{ROOT / 'tests'}")
     suite = read(defect.suite.encode())
-    run = Engine(suite, defect.name, 1, "", hooks=[(f"support.plants.chaos_plants:{defect.name}", "")]).go()
+    run = WorkloadEngine(suite, defect.name, 1, "", hooks=[(f"support.plants.chaos_plants:{defect.name}", "")]).go()
     assert run.outcome == "failed", run.error or run.checks
     assert defect.check in {check.name for check in run.checks if check.verdict == "failed"}, run.checks

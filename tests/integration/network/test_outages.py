@@ -34,7 +34,8 @@ def members():
 """
 
 FRAGILE = """
-from ftray.chaos.leaks import in_driver, waited
+from chaos.harness.driver_leaks import in_driver
+from ftray.chaos.leaks import waited
 from ftray.chaos.workloads import base, fragile
 
 before = members()

@@ -14,10 +14,10 @@ import pytest
 from support.processes import freeze, wait_for_file, wait_for_none, wait_for_text, wait_until
 
 import ftray
+from chaos.harness.driver_leaks import in_driver
 from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.conditions import Condition
 from ftray.chaos.layered import LayeredCluster
-from ftray.chaos.leaks import in_driver
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
 from ftray.features.core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy

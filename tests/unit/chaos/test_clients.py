@@ -1,4 +1,4 @@
-"""What clients of a workload saw is judged, and counted (ftray/chaos/workloads/clients.py)."""
+"""What clients of a workload saw is judged, and counted (chaos/workloads/clients.py)."""
 
 from __future__ import annotations
 

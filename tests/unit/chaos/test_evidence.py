@@ -9,8 +9,9 @@ import threading
 
 import pytest
 
+from chaos.harness.engine import WorkloadEngine
 from ftray.chaos import suites
-from ftray.chaos.engine import Engine, InvalidRunError
+from ftray.chaos.engine import InvalidRunError
 from ftray.chaos.evidence.variables import Snapshot
 
 PROGRAM = """
@@ -66,7 +67,7 @@ def in_process() -> None:
 
 @pytest.mark.parametrize(("fail", "program_fails"), [(in_thread, False), (in_thread, True), (in_process, False)])
 def test_an_exception_in_a_helper_breaks_the_run(fail, program_fails: bool) -> None:
-    class Failing(Engine):
+    class Failing(WorkloadEngine):
         def _with_cluster(self) -> None:
             fail()
             with contextlib.nullcontext() if program_fails else contextlib.suppress(InvalidRunError):

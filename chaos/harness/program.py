@@ -1,6 +1,6 @@
 """The driver process that runs a workload, and its protocol with the engine.
 
-Role: shell. `Program` starts `python -m ftray.chaos.program` with its `DriverSpec`. The process runs and reports rounds
+Role: shell. `Program` starts a process that runs `main` with its `DriverSpec`. The process runs and reports rounds
 until it is told to stop. It then stays connected and idle until it is told to exit, because its exit would make the
 cluster clean up any leaks. Its output goes to a file.
 
@@ -23,6 +23,7 @@ from typing import Any, Literal
 import msgspec
 
 from ftray.chaos import import_shipped
+from ftray.chaos.driver import Driver
 from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import WORKLOADS
@@ -31,6 +32,7 @@ from ftray.raylet.session.spec import run_hooks
 HELD_S = 10.0
 """How long references and tasks may remain after the last round."""
 LINES = 30
+_MAIN = f"from ftray.chaos import import_shipped; import_shipped({__name__!r}).main()"
 
 
 class DriverSpec(msgspec.Struct, frozen=True):
@@ -64,65 +66,6 @@ class DriverEvent(msgspec.Struct, frozen=True):
     """`WorkloadContext.judged`, cumulative."""
 
 
-class Driver:
-    """The engine's view of something that runs rounds of the workload."""
-
-    process: subprocess.Popen[bytes]
-    """The driver's process, which exists unless `is_gone` is true."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.ends_ms: list[float] = []
-        """When the driver connected, and when each successful round ended."""
-        self.judged: dict[str, int] = {}
-        """See `WorkloadContext`."""
-        self.killed = False
-        """Killed by a fault, so its exit is not a failure."""
-        self.over = False
-        """Whether the driver has disconnected or died."""
-        self.problem: DriverEvent | None = None
-        """The failure that stopped the driver's rounds."""
-        self.left: list[str] | None = None
-        """The driver's leaks after the last round; None until reported."""
-
-    @property
-    def rounds(self) -> int:
-        """The number of successful rounds."""
-        return max(0, len(self.ends_ms) - 1)
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether the driver has done its last round."""
-        return self.over or self.left is not None
-
-    @property
-    def is_gone(self) -> bool:
-        """Whether the driver has no process now."""
-        return self.over
-
-    def fail(self, text: str) -> None:
-        """Records the failure that stops its rounds."""
-        self.problem = DriverEvent("wrong", clock_ms(), self.rounds, text)
-
-    def read_events(self) -> None:
-        """Reads the driver's progress, without waiting."""
-        raise NotImplementedError
-
-    def log_tail(self) -> list[str]:
-        """The last lines of its output."""
-        raise NotImplementedError
-
-    def finish(self, after_ms: float) -> None:
-        """Tells the driver to stop after a round that started after that time."""
-
-    def leave(self, timeout_s: float) -> None:
-        """Tells an idle driver to exit gracefully."""
-
-    def close(self) -> None:
-        """Kills the driver if it is still running."""
-        raise NotImplementedError
-
-
 class Program(Driver):
     """A driver process, started within `context`. `environ` points it to the cluster."""
 
@@ -131,12 +74,16 @@ class Program(Driver):
     ) -> None:
         super().__init__(spec.driver)
         self.log = log
+        self.judged: dict[str, int] = {}
+        """See `WorkloadContext`."""
+        self.problem: DriverEvent | None = None
+        """The failure that stopped the driver's rounds."""
         arguments = msgspec.json.encode(spec).decode()
         reader, writer = os.pipe()
         try:
             with open(log, "ab") as output, context:
                 self.process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "ftray.chaos.program", str(writer), arguments],
+                    [sys.executable, "-P", "-c", _MAIN, str(writer), arguments],
                     bufsize=0,
                     stdin=subprocess.PIPE,
                     stdout=output,
@@ -154,6 +101,14 @@ class Program(Driver):
         self._reader = open(reader, "rb", buffering=0)
         self._rest = b""
 
+    @property
+    def is_idle(self) -> bool:
+        return self.over or self.left is not None
+
+    @property
+    def is_gone(self) -> bool:
+        return self.over
+
     def read_events(self) -> None:
         ended = self.process.poll() is not None
         *lines, self._rest = (self._rest + (self._reader.read() or b"")).split(b"\n")
@@ -164,6 +119,7 @@ class Program(Driver):
             if self.problem is None and self.process.returncode and not self.killed:
                 how = f"its process exited with {self.process.returncode}"
                 self.problem = DriverEvent("error", clock_ms(), self.rounds, how, self.log_tail())
+        self.failed = self.problem is not None
 
     def _take(self, event: DriverEvent) -> None:
         if event.kind in ("ready", "round"):
@@ -177,13 +133,16 @@ class Program(Driver):
             self.over = True
 
     def log_tail(self) -> list[str]:
+        """The last lines of its output."""
         with open(self.log, encoding="utf-8", errors="replace") as file:
             return file.read()[-8192:].splitlines()[-LINES:]
 
     def finish(self, after_ms: float) -> None:
+        """Tells the driver to stop after a round that started after that time."""
         self._send(after_ms)
 
     def leave(self, timeout_s: float) -> None:
+        """Tells an idle driver to exit gracefully."""
         if self.is_idle:
             self._send(0)
             with suppress(subprocess.TimeoutExpired):
@@ -223,7 +182,7 @@ def main() -> None:
     number = 0
     try:
         import ftray
-        from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
+        from chaos.workloads.base import WorkloadContext, WrongResultError
 
         run_hooks(spec.hooks)
         rng = random.Random(f"{spec.seed} {spec.driver}")
@@ -244,7 +203,8 @@ def main() -> None:
         except WrongResultError as error:
             report("wrong", number, str(error), list(error.details), check=error.check)
         del workload
-        from ftray.chaos.leaks import in_driver, waited
+        from chaos.harness.driver_leaks import in_driver
+        from ftray.chaos.leaks import waited
 
         report("left", details=waited(in_driver, HELD_S))
         while commands.get():
@@ -256,7 +216,3 @@ def main() -> None:
         report("error", number, f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}", lines)
         traceback.print_exc()
         os._exit(1)
-
-
-if __name__ == "__main__":
-    main()

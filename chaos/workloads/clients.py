@@ -16,7 +16,8 @@ from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import Model
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 from ftray.chaos.trace import clock_ms
-from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
+
+from .base import WorkloadContext, WrongResultError
 
 
 class UnknownOutcomeError(Exception):

@@ -1,7 +1,7 @@
 """The interface of workloads.
 
 Role: pure. A workload runs rounds with known results until it is told to stop. It runs in its own driver process
-(`ftray/chaos/program.py`).
+(`chaos/harness/program.py`).
 
 Rules: a workload is unaware of faults; its options request retries and restarts. Each call has a name that is unique in
 the run and is written to the trace, which the harness uses to find victims and time recoveries. Tasks sleep rather than
