@@ -19,6 +19,7 @@ from ftray.raylet.session import scratch
 
 PACKAGES = ("ftray", "chaos")
 FORMER_NAMES = {
+    "chaos.harness": "ftray.chaos",
     "ftray.base": "ftray",
     "ftray.operations": "ftray",
     "ftray.raylet.session": "ftray.session",
@@ -37,18 +38,19 @@ def source_of(other: str) -> Iterator[Path]:
         else:
             _extract(other, source)
         shutil.copytree(SOURCE / "benchmarks", source / "benchmarks")
-        if not (source / "ftray" / "base").is_dir():
-            _use_former_names(source / "benchmarks")
+        _use_former_names(source)
         # Compiling on import would add to the first measurement's time and memory.
         compileall.compile_dir(source, quiet=2)
         yield source
 
 
-def _use_former_names(folder: Path) -> None:
-    for path in folder.rglob("*.py"):
+def _use_former_names(source: Path) -> None:
+    """Rewrites the benchmarks' imports of the packages that this commit does not have yet."""
+    missing = [name for name in FORMER_NAMES if not source.joinpath(*name.split(".")).is_dir()]
+    for path in (source / "benchmarks").rglob("*.py"):
         text = path.read_text(encoding="utf-8")
-        for name, former in FORMER_NAMES.items():
-            text = text.replace(f"from {name}", f"from {former}")
+        for name in missing:
+            text = text.replace(f"from {name}", f"from {FORMER_NAMES[name]}")
         path.write_text(text, encoding="utf-8")
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from benchmarks.isolation import private_home
 from benchmarks.rows import DBOS_ENVIRONMENT, PLAIN_RAY, RAY_WITH_DASHBOARD, RUNTIME, Row, System
 from benchmarks.runner import SOURCE, BenchmarkError, environment_of
-from ftray.chaos import machines
+from chaos.harness import machines
 from ftray.raylet.session import scratch
 
 RAY_VERSION = "2.60.0"

@@ -24,7 +24,7 @@ from benchmarks.micro.rows import GROWTH, RAY, ROWS
 from benchmarks.results import Result
 from benchmarks.rows import OURS, Row, UsageError
 from benchmarks.runner import BenchmarkError, Runner
-from ftray.chaos import machines
+from chaos.harness import machines
 from ftray.exceptions import FtrayError
 
 QUICK_REPEATS = 2

@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.micro import remote
 from benchmarks.micro.measures import PUT_BYTES, Samples, pid_in
 from benchmarks.micro.nodes import SPARE, Nodes, reconstructions, socket_transfers, transfers
-from ftray.chaos.machines import Machines, MachinesError, why_not
+from chaos.harness.machines import Machines, MachinesError, why_not
 
 
 class NodesOnMachines(Nodes):

@@ -11,11 +11,15 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from chaos.harness import machines
+from chaos.harness.namespaces import NamespaceCluster
 from chaos.harness.program import DriverSpec, Program
 from ftray.chaos import task_marks
 from ftray.chaos.engine import GONE_S, Engine, InvalidRunError
+from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
 from ftray.chaos.target import FaultContext
+from ftray.cluster_utils import Cluster
 
 CONVERGE_ROUNDS = 4
 """The number of rounds whose duration is added to `ftray.chaos.engine.CONVERGE_S`."""
@@ -36,6 +40,11 @@ _WORDS = {
 
 class WorkloadEngine(Engine[Program]):
     """A run of a suite with a shipped workload."""
+
+    def _cluster_type_for_network_faults(self, kinds: set[str]) -> type[Cluster]:
+        why_not = machines.why_not()
+        self._note_emulated(kinds, no_namespaces=why_not, no_firewall=why_not or machines.why_no_firewall())
+        return LayeredCluster if why_not else NamespaceCluster
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
         hooks = super()._hooks_of(name, trace)

@@ -15,6 +15,7 @@ import msgspec
 
 ANY_MEMBER = ""
 
+ICMP_ERRORS = ("host-unreachable", "port-unreachable")
 ConditionKind = Literal["cut", "late", "lossy", "full-disk", "short-memory"]
 
 
@@ -32,7 +33,7 @@ class Condition(msgspec.Struct, frozen=True):
     amount: float = 0.0
     """The delay in milliseconds for `late`, or the fraction of writes for `lossy`."""
     icmp: str = ""
-    """The ICMP error that senders get in a `cut`, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
+    """The ICMP error that senders get in a `cut`, one of `ICMP_ERRORS`. Without a firewall they get none."""
 
 
 class PathState(NamedTuple):

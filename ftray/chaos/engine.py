@@ -29,13 +29,12 @@ from typing import Any, Generic, TypeVar
 
 from ftray import VERSION
 from ftray.base.wire.domains import MARKET_LABEL, SPOT
-from ftray.chaos import final_checks, harness_errors, judging, leaks, machines, task_marks
+from ftray.chaos import final_checks, harness_errors, judging, leaks, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver import Driver
 from ftray.chaos.layered import LayeredCluster
-from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
 from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
@@ -235,9 +234,7 @@ class Engine(ABC, Generic[D]):
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }
         hooks = functools.partial(self._hooks_of, trace=trace)
-        make: Callable[..., Cluster] = Cluster
-        if any(fault.fault_kind.layered for fault in self.suite.fault):
-            make = functools.partial(LayeredCluster, machines=self._machines())
+        make = self._cluster_type()
         with ExitStack() as stack:
             cluster = stack.enter_context(make(spec.heads, 0, hooks=hooks, **more))
             if spec.spot:
@@ -256,18 +253,25 @@ class Engine(ABC, Generic[D]):
             hooks.append((task_marks.HOOK, trace))
         return hooks
 
-    def _machines(self) -> Machines | None:
-        """Network namespaces, if the suite has network faults and namespaces are available."""
-        kinds = {fault.kind for fault in self.suite.fault}.intersection(BETWEEN_MACHINES)
-        if not kinds:
-            return None
-        why_not = "the program may need the network" if self.suite.workload.is_users else machines.why_not()
-        if why_not and kinds != {"lose"}:
-            self._note(f"network cuts are emulated inside the processes, without namespaces: {why_not}")
-        if no_firewall := why_not or machines.why_no_firewall():
+    def _cluster_type(self) -> type[Cluster]:
+        if not any(fault.fault_kind.layered for fault in self.suite.fault):
+            return Cluster
+        if kinds := {fault.kind for fault in self.suite.fault}.intersection(BETWEEN_MACHINES):
+            return self._cluster_type_for_network_faults(kinds)
+        return LayeredCluster
+
+    def _cluster_type_for_network_faults(self, kinds: set[str]) -> type[Cluster]:
+        why = "the program may need the network"
+        self._note_emulated(kinds, no_namespaces=why, no_firewall=why)
+        return LayeredCluster
+
+    def _note_emulated(self, kinds: set[str], no_namespaces: str, no_firewall: str) -> None:
+        """Notes which of these network faults are not real. The reasons are empty for what is available."""
+        if no_namespaces and kinds != {"lose"}:
+            self._note(f"network cuts are emulated inside the processes, without namespaces: {no_namespaces}")
+        if no_firewall:
             for kind in sorted(kinds & WITHOUT_FIREWALL.keys()):
                 self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
-        return None if why_not else Machines()
 
     def _environ(self, context: FaultContext) -> dict[str, str]:
         """Points a driver to its node."""

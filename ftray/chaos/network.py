@@ -1,7 +1,7 @@
 """Network faults: partitions, delay, packet loss and vanished machines.
 
 Role: shell. Faults are published on the board (`board.py`). The processes emulate them (`layer.py`), or they are
-applied between the run's namespaces (`layered.py`). The host's network is not touched.
+applied between the run's namespaces (`chaos/harness/namespaces.py`). The host's network is not touched.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ from collections.abc import Callable
 from functools import partial
 
 from ftray.base.wire.node_queries import GetStatus
-from ftray.chaos.conditions import Condition
+from ftray.chaos.conditions import ICMP_ERRORS, Condition
 from ftray.chaos.faults import FaultKind
-from ftray.chaos.firewall import ICMP_ERRORS
 from ftray.chaos.injector import Injection, Victim, board_of, other_nodes, tasks_retried, victim_of, write_acknowledged
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
@@ -55,7 +54,7 @@ GROUPS: dict[str, Callable[[FaultContext], list[NodeProcess]]] = {
 def disturb(context: FaultContext, kind: FaultKind) -> Injection:
     """Starts a lasting fault of the network."""
     board = board_of(context)
-    icmp = context.rng.choice(sorted(ICMP_ERRORS)) if kind.action == "reject" else ""
+    icmp = context.rng.choice(ICMP_ERRORS) if kind.action == "reject" else ""
     condition = CONDITIONS[kind.action]
     if kind.target in GROUPS:
         members = GROUPS[kind.target](context)

@@ -36,8 +36,8 @@ from typing import Any
 import pytest
 from support.network_devices import NameServer, SlowLink
 
-from ftray.chaos import firewall
-from ftray.chaos.machines import SUBNET, why_no_firewall
+from chaos.harness import firewall
+from chaos.harness.machines import SUBNET, why_no_firewall
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = secrets.token_hex(32)

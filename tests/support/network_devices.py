@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from ftray.chaos.machines import enter_network
+from chaos.harness.machines import enter_network
 
 T = TypeVar("T")
 TUNSETIFF = 0x400454CA

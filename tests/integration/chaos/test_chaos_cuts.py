@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from ftray.chaos import machines
+from chaos.harness import machines
+from chaos.harness.namespaces import NamespaceBoard, NamespaceCluster
 from ftray.chaos.conditions import Condition
 from ftray.chaos.control import connect
-from ftray.chaos.layered import LayeredCluster, NamespaceBoard
+from ftray.chaos.layered import LayeredCluster
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.commands import KvPut
 
@@ -23,7 +24,7 @@ LIMIT_S = 20.0
 def test_a_head_that_is_cut_off_in_one_direction_answers_nobody_until_that_is_over(real: bool) -> None:
     if real and (why_not := machines.why_not()):
         pytest.skip(why_not)
-    with LayeredCluster(heads=1, machines=machines.Machines() if real else None) as cluster:
+    with (NamespaceCluster if real else LayeredCluster)(heads=1) as cluster:
         for kind, arriving in (("mute", False), ("deaf", True)):
             with connect(cluster.endpoints, cluster.token, LIMIT_S) as client:
                 assert client.command(KvPut(kind, b"first", b"1")).ok

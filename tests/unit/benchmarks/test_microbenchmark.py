@@ -24,7 +24,7 @@ from benchmarks.protocol import Answers
 from benchmarks.results import Result
 from benchmarks.rows import FTRAY, PLAIN_RAY, RAY_WITH_DASHBOARD, Row, Target
 from benchmarks.runner import BenchmarkError, Runner
-from ftray.chaos import machines
+from chaos.harness import machines
 
 ABOUT = {"date": "2026-01-01 10:00 UTC", "processor": "a processor", "python": "CPython 3.11.0", "ftray": "0.1.0"}
 

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from ftray.chaos import firewall
+from chaos.harness import firewall
 from ftray.exceptions import FtrayError
 
 CLONE_NEWNET = 0x40000000

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ftray.chaos import conditions
+
 DROP = "drop"
-ICMP_ERRORS = {error: f"reject with icmpx {error}" for error in ("host-unreachable", "port-unreachable")}
-"""Actions by name. `connect` reports the second as ECONNREFUSED, like a port on which nothing listens."""
+ICMP_ERRORS = {error: f"reject with icmpx {error}" for error in conditions.ICMP_ERRORS}
+"""Actions by name. `connect` reports "port-unreachable" as ECONNREFUSED, like a port on which nothing listens."""
 
 
 def loss(share: float) -> str:
