@@ -19,7 +19,7 @@ from ftray.gcs.state.errors import ClusterMismatchError, CommandError, JournalEr
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
-from ftray.sim.kernel.disk import Disk, SimFiles
+from property_tests.searches.disk import Disk, SimFiles
 from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"c" * 16

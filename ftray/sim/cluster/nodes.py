@@ -22,7 +22,7 @@ from ftray.raylet.node import Node
 from ftray.raylet.session.disk_check import disk_fault
 from ftray.raylet.session.node_storage import InBackground
 from ftray.raylet.session.spec import NodeSpec
-from ftray.sim.kernel.disk import SimFiles
+from ftray.sim.kernel.disk import ReliableDisk
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine, Process
@@ -40,7 +40,7 @@ class SimStorage:
 
     def __init__(self, machine: Machine) -> None:
         sim = machine.scheduler.sim
-        self.files: Files = SimFiles(machine.disk, lambda ms: system.sleep(ms / 1000.0), lambda: sim.now_ms)
+        self.files: Files = machine.disk.view(lambda ms: system.sleep(ms / 1000.0), lambda: sim.now_ms)
         self.job_files_root = ""
         self._disk = machine.disk
         self.description: dict[str, Any] = {}
@@ -144,6 +144,8 @@ class SimCluster:
     Making one installs its kernel, which takes over the interpreter.
     """
 
+    disk_type = ReliableDisk
+
     def __init__(
         self,
         sim: Simulation,
@@ -197,7 +199,7 @@ class SimCluster:
     def _new_machine(self, name: str) -> Machine:
         taken = sum(each.name.partition(".")[0] == name for each in self.machines)
         unique = f"{name}.{taken}" if taken else name
-        machine = Machine(self.scheduler, self.network, unique, _address(len(self.machines)))
+        machine = Machine(self.scheduler, self.network, unique, _address(len(self.machines)), self.disk_type)
         self.machines.append(machine)
         self.on_machine(machine)
         return machine

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.sim.kernel.scheduler import WaitQueue, count_spin, running, sleep, wait
 
 if TYPE_CHECKING:
-    from ftray.sim.kernel.disk import Disk
+    from ftray.sim.kernel.disk import ReliableDisk
 
 ALWAYS_REPORTED = POLLERR | POLLHUP
 CACHED_BYTES = 4096
@@ -155,7 +155,7 @@ class Inode(bytearray):
 class File(Description):
     """A regular file. `write` appends."""
 
-    def __init__(self, data: Inode, disk: Disk) -> None:
+    def __init__(self, data: Inode, disk: ReliableDisk) -> None:
         super().__init__()
         self.data = data
         self._disk = disk

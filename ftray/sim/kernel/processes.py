@@ -22,7 +22,7 @@ from weakref import WeakSet
 
 from ftray.base import system
 from ftray.sim.kernel.descriptors import Description, Inode, NullDevice, RawOutput, os_error
-from ftray.sim.kernel.disk import Disk
+from ftray.sim.kernel.disk import ReliableDisk
 from ftray.sim.kernel.scheduler import (
     LATE_WAKE_FACTOR,
     LATE_WAKE_SHARE,
@@ -51,7 +51,14 @@ MEMORY_BYTES = 1 << 40
 class Machine:
     """One host on the network, with its processes, its disk and its clock."""
 
-    def __init__(self, scheduler: Scheduler, network: Network, name: str, address: str) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        network: Network,
+        name: str,
+        address: str,
+        disk_type: type[ReliableDisk] = ReliableDisk,
+    ) -> None:
         self.scheduler = scheduler
         self.network = network
         self.name = name
@@ -64,7 +71,7 @@ class Machine:
         self.is_memory_full: Callable[[], bool] = lambda: False
         self.process_bytes = 32 << 20
         """The private memory of each process. Memory is not modelled: faults set these two."""
-        self.disk = Disk(scheduler.sim.stream(f"disk {name}"))
+        self.disk = disk_type(scheduler.sim.stream(f"disk {name}"))
         self.files: dict[str, Inode] = {}
         """Logs, spilled objects and checkpoints. Journals are on `disk`."""
         self.synced_files: dict[str, Inode] = {}

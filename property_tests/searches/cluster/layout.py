@@ -17,6 +17,7 @@ from ftray.features.core import Core
 from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
+from property_tests.searches.disk import Disk
 
 Market = Literal["", "spot", "on-demand"]
 
@@ -52,6 +53,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 class ScenarioCluster(SimCluster):
     """A cluster with the nodes of a layout and a shape, which may lose its spare machines permanently."""
+
+    disk_type = Disk
 
     def __init__(self, sim: Simulation, layout: Layout, shape: Shape) -> None:
         super().__init__(

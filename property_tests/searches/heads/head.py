@@ -24,7 +24,7 @@ from ftray.gcs.raft.shell import Timing
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.tables import Result
-from ftray.sim.kernel.disk import Disk
+from property_tests.searches.disk import Disk
 from property_tests.searches.heads.checks import Checks
 from property_tests.searches.heads.machines import Kernel, ReactorMachine
 

@@ -30,10 +30,10 @@ from ftray.base.config import Config
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.sim.kernel import syscalls
 from ftray.sim.kernel.descriptors import EventCounter
-from ftray.sim.kernel.disk import CrashError, SimFiles
 from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import Scheduler, running
+from property_tests.searches.disk import CrashError, Disk, SimFiles
 from property_tests.searches.heads.network import FaultyNetwork
 
 CLUSTER = b"C" * 16
@@ -104,12 +104,14 @@ class _CheckedReactor(Reactor):
 class ReactorMachine(Machine):
     """A machine whose one process drives a reactor. Subclasses set the process up in `boot`."""
 
+    disk: Disk
+
     def __init__(self, sim: Kernel, name: str, config: Config) -> None:
         self.sim = sim
         self.clock_rate = 1.0
         number = len(sim.machines)
         # The range is reserved for benchmarks. No packet ever leaves the simulator.
-        super().__init__(sim.scheduler, sim.network, name, f"198.18.{number // 250}.{number % 250 + 1}")
+        super().__init__(sim.scheduler, sim.network, name, f"198.18.{number // 250}.{number % 250 + 1}", Disk)
         self.clock_offset_ms = 0.0  # Tests call into several machines with one clock.
         self.on_exit = lambda process: sim.network.update()  # It forgets closed connections.
         self.endpoint = f"tcp:{self.address}:{PORT}"
@@ -141,7 +143,7 @@ class ReactorMachine(Machine):
 
     def open_files(self) -> SimFiles:
         """Returns the running process's view of the disk, for its journal."""
-        self._files = SimFiles(self.disk, lambda ms: system.sleep(ms / 1000.0), lambda: self.sim.now_ms)
+        self._files = self.disk.view(lambda ms: system.sleep(ms / 1000.0), lambda: self.sim.now_ms)
         return self._files
 
     # --- the process --------------------------------------------------------------------------------------------------

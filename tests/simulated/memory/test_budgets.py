@@ -17,7 +17,7 @@ from ftray.features.durable.replication.copies import Copy
 from ftray.raylet import node
 from ftray.raylet.memory.logic.victims import Usage
 from ftray.raylet.scheduling import budgets
-from ftray.sim.kernel.disk import SimFiles
+from property_tests.searches.disk import SimFiles
 
 pytestmark = pytest.mark.heavy
 

@@ -13,7 +13,7 @@ from ftray.gcs.compaction import Compaction
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, META, SNAPSHOT, Record
 from ftray.gcs.state.errors import JournalWriteError
-from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
+from property_tests.searches.disk import CrashError, Disk, SimFiles
 
 CLUSTER = b"C" * 16
 PATH = Path("/gcs/journal")

@@ -230,7 +230,7 @@ def votes_for_any_log(patch: Patch) -> None:
 
 def new_journals_name_not_synced(patch: Patch) -> None:
     """After a compaction the directory is not synced, so that the old journal may be back after a loss of power."""
-    from ftray.sim.kernel.disk import SimFiles
+    from property_tests.searches.disk import SimFiles
 
     patch.setattr(SimFiles, "sync_directory", lambda files, path: None)
 

@@ -29,7 +29,7 @@ from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import JournalClosedError, JournalError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
-from ftray.sim.kernel.disk import Disk, SimFiles
+from property_tests.searches.disk import Disk, SimFiles
 
 CLUSTER = b"C" * 16
 

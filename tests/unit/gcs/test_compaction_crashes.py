@@ -14,7 +14,7 @@ from support.gcs.journal_twin import Pieces, Scene, Stopping, entry, folded, ope
 from ftray.gcs.files import OsFiles
 from ftray.gcs.journal import Journal
 from ftray.gcs.state.errors import JournalFailedError
-from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
+from property_tests.searches.disk import CrashError, Disk, SimFiles
 
 CLUSTER = b"C" * 16
 

@@ -28,7 +28,7 @@ from ftray.gcs.state.errors import (
     JournalVersionError,
     JournalWriteError,
 )
-from ftray.sim.kernel.disk import Disk, SimFiles
+from property_tests.searches.disk import Disk, SimFiles
 
 CLUSTER = b"C" * 16
 

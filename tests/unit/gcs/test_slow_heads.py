@@ -16,7 +16,7 @@ from ftray.gcs.replica import SingleReplica
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Result, Table, kv_key
-from ftray.sim.kernel.disk import SimFiles
+from property_tests.searches.disk import SimFiles
 from property_tests.searches.heads.checks import Checks
 from property_tests.searches.heads.faults import Fault
 from property_tests.searches.heads.head import Head, Hooks, make_heads

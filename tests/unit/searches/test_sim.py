@@ -20,8 +20,8 @@ from ftray.gcs.journal_format import ENTRY, Record
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.handlers import HANDLERS
-from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
 from ftray.sim.kernel.engine import Simulation
+from property_tests.searches.disk import CrashError, Disk, SimFiles
 from property_tests.searches.heads.faults import KINDS, schedule
 from property_tests.searches.heads.machines import Kernel, ReactorMachine
 from property_tests.searches.heads.runner import run_seed
