@@ -145,6 +145,7 @@ class SimCluster:
     """
 
     disk_type = ReliableDisk
+    network_type = Network
 
     def __init__(
         self,
@@ -159,7 +160,7 @@ class SimCluster:
     ) -> None:
         self.sim = sim
         self.scheduler = Scheduler(sim, preemption)
-        self.network = Network(sim, (latency_ms / 4, latency_ms), socket_bytes)
+        self.network = self.network_type(sim, (latency_ms / 4, latency_ms), socket_bytes)
         install(self.scheduler, self.network)
         self.machines: list[Machine] = []
         self.on_machine: Callable[[Machine], None] = lambda machine: None

@@ -1,11 +1,11 @@
 """The network between simulated machines: TCP connections under delays, partitions and power losses.
 
 Role: part of the simulated kernel. It models what a program can observe of TCP, not packets.
+`property_tests/searches/network.py` adds the faults that users' programs do not get.
 
 Rules
 - Data on one connection arrives in order. While its direction is cut it waits, and it is retransmitted after a backoff
   when the cut heals.
-- A *hold* delays one direction of a connection, as lost packets do, while other connections between its machines go on.
 - A connection whose path is broken in either direction times out as its socket options say, without telling its peer.
 - An endpoint that is gone answers data and keepalives with a reset, as soon as its machine can be reached.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 
 from ftray.sim.kernel.engine import Simulation
@@ -23,8 +23,6 @@ from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import RESET, Endpoint
 
 Direction = tuple[Machine, Machine]
-Hold = Callable[[Endpoint], float]
-"""Given the sending end of a connection between two machines, the time until which nothing from it arrives."""
 
 LOOPBACK_MS = 0.02
 MS_PER_MEGABYTE = 0.5
@@ -33,17 +31,17 @@ BACKOFF_MAX_MS = 1_000.0
 KEEPALIVE_PROBES = 9
 
 
-class _Stream:
+class Stream:
     """One direction of a connection."""
 
-    __slots__ = ("broken_since_ms", "held_until_ms", "last_due_ms", "resume_ms", "segments", "sender")
+    __slots__ = ("broken_since_ms", "last_due_ms", "resume_ms", "segments", "sender")
 
     def __init__(self, sender: Endpoint) -> None:
         self.sender = sender
         self.segments: deque[tuple[float, bytes | int]] = deque()
         """The segments in flight, each with its arrival time if the path is intact. A segment is data, or the code that
         ends the stream."""
-        self.last_due_ms = self.resume_ms = self.held_until_ms = 0.0
+        self.last_due_ms = self.resume_ms = 0.0
         self.broken_since_ms: float | None = None
 
 
@@ -56,21 +54,8 @@ class Network:
         self.latency_ms = latency_ms
         self.buffer_bytes = buffer_bytes
         self.machines: dict[str, Machine] = {}
-        self.fragmentation = 0.0
-        """The chance that a write is partial, and that a segment arrives in two parts."""
-        self.delays: list[tuple[Machine, float]] = []
-        """Machines, each with a delay that is added to all its traffic."""
-        self.on_connection: Callable[[Machine, Machine], None] = lambda client, server: None
-        self.on_data: Callable[[Machine, Machine, int], None] = lambda source, target, size_bytes: None
         self._cuts: Counter[Direction] = Counter()
-        self._isolated: set[Machine] = set()
-        self._holds: list[Hold] = []
-        self._streams: dict[Endpoint, _Stream] = {}
-
-    def connections(self) -> Counter[Machine]:
-        """How many connections to other machines each machine has open."""
-        ends = [end for end in self._streams if not end.gone and end.peer and end.peer.machine is not end.machine]
-        return Counter(end.machine for end in ends)
+        self._streams: dict[Endpoint, Stream] = {}
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -81,26 +66,6 @@ class Network:
     def heal(self, directions: Iterable[Direction]) -> None:
         self._cuts -= Counter(directions)
         self.update()
-
-    def isolate(self, machine: Machine) -> None:
-        """Cuts a machine off for good, also from machines that are added later."""
-        self._isolated.add(machine)
-        self.update()
-
-    def hold(self, hold: Hold, duration_ms: float) -> None:
-        """Applies `hold` to the open connections, and to those that are opened within this time."""
-        self._holds.append(hold)
-        self.sim.later(duration_ms, partial(self._holds.remove, hold))
-        for stream in self._streams.values():
-            self._hold(stream, hold)
-
-    def _hold(self, stream: _Stream, hold: Hold) -> None:
-        end = stream.sender
-        if end.peer is None or end.peer.machine is end.machine or end.peer.gone:
-            return
-        if (until_ms := hold(end)) > max(stream.held_until_ms, self.sim.now_ms):
-            stream.held_until_ms = until_ms
-            self.sim.at(until_ms, partial(self._deliver, stream))
 
     def forget(self, machine: Machine) -> None:
         """The machine has lost power, and with it its connections."""
@@ -130,15 +95,13 @@ class Network:
                 if end.peer.gone and not end.gone and (idle_ms := _keepalive_ms(end)):
                     self.sim.later(backoff_ms + self.rng.uniform(0.0, idle_ms), partial(self.transmit, end, b""))
 
-    def _time_out(self, stream: _Stream, since_ms: float) -> None:
+    def _time_out(self, stream: Stream, since_ms: float) -> None:
         if stream.broken_since_ms == since_ms:
             stream.segments.clear()
             if not stream.sender.gone:
                 stream.sender.receive_end(errno.ETIMEDOUT)
 
     def _reaches(self, source: Machine, target: Machine) -> bool:
-        if self._isolated and source is not target and (source in self._isolated or target in self._isolated):
-            return False
         return source.powered and target.powered and not (self._cuts and (source, target) in self._cuts)
 
     def _is_whole(self, one: Machine, other: Machine) -> bool:
@@ -147,10 +110,7 @@ class Network:
     def _delay_ms(self, source: Machine, target: Machine) -> float:
         if source is target:
             return LOOPBACK_MS
-        delay_ms = self.rng.uniform(*self.latency_ms)
-        if self.delays:
-            delay_ms += max((extra for machine, extra in self.delays if machine in (source, target)), default=0.0)
-        return delay_ms
+        return self.rng.uniform(*self.latency_ms)
 
     # --- connections --------------------------------------------------------------------------------------------------
 
@@ -172,14 +132,17 @@ class Network:
             self.sim.later(delay_ms, partial(client.receive_end, errno.ECONNREFUSED))
             return
         server = listener.accept_from(client)
-        self.on_connection(client.machine, target)
-        self._streams[client] = _Stream(client)
-        self._streams[server] = _Stream(server)
-        for hold in self._holds:
-            self._hold(self._streams[client], hold)
-            self._hold(self._streams[server], hold)
+        self._add_streams(client, server)
         self._streams[server].last_due_ms = self.sim.now_ms + delay_ms
         self.sim.later(delay_ms, partial(_connected, client))
+
+    def _add_streams(self, client: Endpoint, server: Endpoint) -> None:
+        self._streams[client] = Stream(client)
+        self._streams[server] = Stream(server)
+
+    def accepted_bytes(self, sender: Endpoint, size: int) -> int:
+        """How much a write takes of the `size` bytes that the socket has room for."""
+        return size
 
     def transmit(self, sender: Endpoint, payload: bytes | int) -> None:
         """Sends data, a keepalive (no data), or the code that ends the stream."""
@@ -189,29 +152,23 @@ class Network:
         assert sender.peer is not None
         delay_ms = self._delay_ms(sender.machine, sender.peer.machine)
         if isinstance(payload, bytes):
-            self.on_data(sender.machine, sender.peer.machine, len(payload))
             delay_ms += (len(payload) >> 16) * MS_PER_MEGABYTE / 16
-            if self.fragmentation and self.rng.random() < self.fragmentation:
-                cut = int(len(payload) * self.rng.random())
-                self._enqueue(stream, payload[:cut], delay_ms)
-                payload = payload[cut:]
-                delay_ms = 2 * delay_ms
         self._enqueue(stream, payload, delay_ms)
 
-    def _enqueue(self, stream: _Stream, payload: bytes | int, delay_ms: float) -> None:
+    def _enqueue(self, stream: Stream, payload: bytes | int, delay_ms: float) -> None:
         due_ms = self.sim.now_ms + delay_ms
         if due_ms > stream.last_due_ms or not stream.segments:
             stream.last_due_ms = max(due_ms, stream.last_due_ms)
             self.sim.at(stream.last_due_ms, partial(self._deliver, stream))
         stream.segments.append((stream.last_due_ms, payload))
 
-    def _deliver(self, stream: _Stream) -> None:
+    def _deliver(self, stream: Stream) -> None:
         sender = stream.sender
         segments = stream.segments
         now_ms = self.sim.now_ms
         receiver = sender.peer
         assert receiver is not None
-        if now_ms < stream.resume_ms or now_ms < stream.held_until_ms:
+        if now_ms < stream.resume_ms:
             return
         if not self._reaches(sender.machine, receiver.machine):
             return

@@ -27,8 +27,6 @@ from ftray.sim.kernel.scheduler import maybe_preempt, running
 UNIX_BUFFER_BYTES = 208 << 10
 ATOMIC_BYTES = 128
 """A write of at most this size is never partial: handshakes rely on an empty buffer taking it."""
-STALL_MS = (0.01, 3.0)
-"""How long a socket stays full after a partial write."""
 TRACED_BYTES = 512
 Passed = tuple[Description | int, ...]
 """Descriptors in a message: simulated files, or real descriptors."""
@@ -59,6 +57,7 @@ class Endpoint(Description):
         """Sent from here, and not yet read by the peer."""
         self.buffer_bytes = UNIX_BUFFER_BYTES if family == socket.AF_UNIX else machine.network.buffer_bytes
         self.stalled = False
+        """Whether a fault keeps the socket from being writable."""
 
     def events(self) -> int:
         if self.backlog is not None:
@@ -83,14 +82,7 @@ class Endpoint(Description):
         size = len(data)
         if size > ATOMIC_BYTES and self.kind == socket.SOCK_STREAM:
             size = min(size, self.buffer_bytes - self.unread_bytes)
-        if network.fragmentation:
-            chance = network.rng.random()
-            share = network.rng.random()
-            stall_ms = network.rng.uniform(*STALL_MS)
-            if chance < network.fragmentation and size > ATOMIC_BYTES and self.kind == socket.SOCK_STREAM:
-                size = max(1, int(size * share))
-                self.stalled = True
-                network.sim.later(stall_ms, self._end_stall)
+        size = network.accepted_bytes(self, size)
         chunk = bytes(data) if size == len(data) else bytes(memoryview(data)[:size])
         self.unread_bytes += size
         network.sim.count(b"%d %d" % (size, crc32(chunk[:TRACED_BYTES])))
@@ -99,10 +91,6 @@ class Endpoint(Description):
         else:
             network.transmit(self, chunk)
         return size
-
-    def _end_stall(self) -> None:
-        self.stalled = False
-        self.changed()
 
     def receive(self, data: bytes, passed: Passed = ()) -> None:
         if data:

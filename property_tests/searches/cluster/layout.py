@@ -18,6 +18,7 @@ from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
 from property_tests.searches.disk import Disk
+from property_tests.searches.network import ScenarioNetwork
 
 Market = Literal["", "spot", "on-demand"]
 
@@ -55,6 +56,8 @@ class ScenarioCluster(SimCluster):
     """A cluster with the nodes of a layout and a shape, which may lose its spare machines permanently."""
 
     disk_type = Disk
+    network_type = ScenarioNetwork
+    network: ScenarioNetwork
 
     def __init__(self, sim: Simulation, layout: Layout, shape: Shape) -> None:
         super().__init__(

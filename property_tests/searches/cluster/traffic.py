@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 
 from ftray.base.wire.frames import FrameDecoder
 from ftray.base.wire.reactor import Link
-from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import Endpoint
 from property_tests.searches.cluster.messages import name_of
+from property_tests.searches.network import ScenarioNetwork
 
 HANDSHAKE = "Handshake"
 HANDSHAKE_MESSAGES = 4
@@ -43,7 +43,7 @@ class Traffic:
 class Meter:
     """Divides a run's traffic into consecutive windows."""
 
-    def __init__(self, network: Network, leader: Machine) -> None:
+    def __init__(self, network: ScenarioNetwork, leader: Machine) -> None:
         self._sim = network.sim
         self._leader = leader
         self._window = Traffic(self._sim.now_ms)

@@ -14,9 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ftray.sim.kernel.engine import Simulation
-from ftray.sim.kernel.network import Direction, Network
+from ftray.sim.kernel.network import Direction
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import RESET, Endpoint
+from property_tests.searches.network import ScenarioNetwork
 
 LATENCY_MS = (0.1, 0.5)
 SOCKET_BYTES = 256 << 10
@@ -31,7 +32,7 @@ def between(ones: Iterable[Machine], others: Iterable[Machine]) -> list[Directio
     return [pair for a in ones for b in others if a is not b for pair in ((a, b), (b, a))]
 
 
-class FaultyNetwork(Network):
+class FaultyNetwork(ScenarioNetwork):
     """The kernel's network, with slow directions, lost packets, resets and aliases."""
 
     def __init__(self, sim: Simulation) -> None:
