@@ -10,13 +10,11 @@ from the start.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from enum import StrEnum
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
-from msgspec.structs import replace
 
 NETWORK_ACTIONS = ("cut", "reject", "mute", "deafen", "part", "flap", "delay", "lose")
 
@@ -186,17 +184,3 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
         target = "" if self.target == INVOLVED else f" of number {self.target}"
         lasts = "for good" if self.permanent else f"for {self.duration_ms:g} ms"
         return f"{self.kind}{target}, {self.delay_ms:g} ms after {events[self.after]}, {lasts}"
-
-    def simpler(self) -> Iterator[Fault]:
-        """Variants to try while shrinking, the simplest first."""
-        for delay_ms in (0.0, float(round(self.delay_ms))):
-            if delay_ms != self.delay_ms:
-                yield replace(self, delay_ms=delay_ms)
-        if self.duration_ms:
-            yield replace(self, duration_ms=0.0)
-        if self.permanent:
-            yield replace(self, permanent=False)
-        if self.count > 1:
-            yield replace(self, count=1)
-        if self.flag:
-            yield replace(self, flag=False)

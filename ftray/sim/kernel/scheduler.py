@@ -212,14 +212,6 @@ def sleep(seconds: float) -> None:
     wait(bool, (), max(seconds, 1e-9))
 
 
-def hold_gil(seconds: float) -> None:
-    """Takes time as native code that keeps the GIL does: no other thread of the process runs meanwhile."""
-    process = running.thread.process
-    process.freeze()
-    process.scheduler.sim.later(seconds * 1000.0, process.thaw)
-    sleep(seconds)
-
-
 def maybe_preempt() -> None:
     """A point at which another thread may get the CPU, and at which a fault may hit the process."""
     thread = running.thread

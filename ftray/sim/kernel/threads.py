@@ -14,25 +14,6 @@ from typing import Any
 from ftray.sim.kernel.scheduler import KernelThread, WaitQueue, count_spin, maybe_preempt, running, wait
 
 
-class Flag:
-    """An event that the simulator's own code may set. It has no lock, which a killed or preempted thread could hold."""
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._waiters: WaitQueue = {}
-
-    def is_set(self) -> bool:
-        return self._is_set
-
-    def set(self) -> None:
-        self._is_set = True
-        for waiter in self._waiters:
-            waiter.wake()
-
-    def wait(self) -> None:
-        wait(self.is_set, (self._waiters,), None)
-
-
 class Lock:
     """A simulated `threading.Lock`."""
 

@@ -40,13 +40,13 @@ from ftray.sim.cluster.nodes import TOKEN, Host
 from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
-from ftray.sim.kernel.threads import Flag
 from ftray.worker.execution.printing import MARKER
 from property_tests.searches.cluster import attempts, history_check, invariants
 from property_tests.searches.cluster.injector import ScenarioInjector
 from property_tests.searches.cluster.layout import Layout, ScenarioCluster
 from property_tests.searches.cluster.scenario import Scenario
 from property_tests.searches.search import CRASH, LIVENESS, SAFETY
+from property_tests.searches.threads import Flag
 
 START_MS = 30_000.0
 HANG_MS = 90_000.0

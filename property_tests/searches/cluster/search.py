@@ -11,7 +11,7 @@ from __future__ import annotations
 import importlib.util
 import logging
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -148,7 +148,7 @@ class ProgramShrinker:
 
     def run(self) -> ProgramResult:
         first = self._first.scenario
-        program, faults = shrink(first.program, first.faults, self._fails, RUNS_MAX, lambda each: list(each.simpler()))
+        program, faults = shrink(first.program, first.faults, self._fails, RUNS_MAX, lambda each: list(_simpler(each)))
         self._best = self._failures[program, tuple(faults)]
         return self.result()
 
@@ -172,3 +172,18 @@ class ProgramShrinker:
 
 def _size(result: ProgramResult) -> str:
     return f"{len(result.scenario.program.steps)} steps and {len(result.scenario.faults)} faults"
+
+
+def _simpler(fault: Fault) -> Iterator[Fault]:
+    """Variants to try while shrinking, the simplest first."""
+    for delay_ms in (0.0, float(round(fault.delay_ms))):
+        if delay_ms != fault.delay_ms:
+            yield msgspec.structs.replace(fault, delay_ms=delay_ms)
+    if fault.duration_ms:
+        yield msgspec.structs.replace(fault, duration_ms=0.0)
+    if fault.permanent:
+        yield msgspec.structs.replace(fault, permanent=False)
+    if fault.count > 1:
+        yield msgspec.structs.replace(fault, count=1)
+    if fault.flag:
+        yield msgspec.structs.replace(fault, flag=False)

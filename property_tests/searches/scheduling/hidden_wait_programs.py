@@ -8,12 +8,12 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from ftray.sim.kernel.threads import Flag
 from property_tests.searches.scheduling.judge import Trait
 from property_tests.searches.scheduling.memory_programs import HEAP_BYTES, draw_small_stores
 from property_tests.searches.scheduling.owner import Owner
 from property_tests.searches.scheduling.program import BLOCK_BYTES, Cluster, Program
 from property_tests.searches.scheduling.record import Work
+from property_tests.searches.threads import Flag
 
 
 class _Latch:

@@ -13,13 +13,13 @@ from functools import partial
 from chaos.programs import Shape
 from ftray.base.config import Config
 from ftray.driver import joining
-from ftray.sim.kernel.threads import Flag
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import Report, World, run_isolated
 from property_tests.searches.scheduling.owner import Owner, Script, record_with
 from property_tests.searches.scheduling.program import Program
 from property_tests.searches.scheduling.record import Record
 from property_tests.searches.scheduling.recorder import Recorder
+from property_tests.searches.threads import Flag
 
 SOFT_LIMITS = ("reorder_tasks", "throttle_producers", "admit_by_memory", "pace_blocked_workers")
 DELAY_SETTINGS = (

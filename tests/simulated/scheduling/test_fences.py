@@ -14,8 +14,9 @@ import ftray
 from ftray.base import system
 from ftray.exceptions import TaskCancelledError, WorkerCrashedError
 from ftray.features.core import get_core
-from ftray.sim.kernel.scheduler import hold_gil, running
+from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
+from property_tests.searches.threads import hold_gil
 
 pytestmark = pytest.mark.heavy
 

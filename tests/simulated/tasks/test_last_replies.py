@@ -12,7 +12,7 @@ import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError
 from ftray.features.core import get_core
-from ftray.sim.kernel.scheduler import hold_gil
+from property_tests.searches.threads import hold_gil
 
 SILENCE_S = 25.0
 TIMEOUT_S = 120.0

@@ -25,11 +25,12 @@ from ftray.driver import joining
 from ftray.driver.restarts import Restart, record_restart
 from ftray.exceptions import WorkerCrashedError
 from ftray.features.core import get_core
-from ftray.sim.kernel.scheduler import hold_gil, running
+from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ftray.util.queue import Queue
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import simulate
+from property_tests.searches.threads import hold_gil
 
 BLOCK = 200_000
 MIB = 1 << 20

@@ -12,7 +12,7 @@ from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.kernel.syscalls import install
-from ftray.sim.kernel.threads import Flag
+from property_tests.searches.threads import Flag
 
 RUN_MS = 1_000.0
 
