@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ftray.chaos import conditions
-
 DROP = "drop"
-ICMP_ERRORS = {error: f"reject with icmpx {error}" for error in conditions.ICMP_ERRORS}
+ICMP_ERRORS = {error: f"reject with icmpx {error}" for error in ("host-unreachable", "port-unreachable")}
 """Actions by name. `connect` reports "port-unreachable" as ECONNREFUSED, like a port on which nothing listens."""
 
 

@@ -86,6 +86,7 @@ def no_children(parent):
     with no_forks(parent) as cause:
         for process in list(parent.children.values()):
             process.send_signal(signal.SIGKILL)
+        time.sleep(0.1)  # In this virtual time the raylet learns of it. Otherwise an actor may get a dead worker.
         yield cause
 
 

@@ -45,7 +45,7 @@ CLASS_REQUIREMENTS = {
 CLASS_STATE = {
     "__weakref__", "base", "class_id", "declared", "failed_on", "full_nodes", "group_removed", "heap_bytes", "leases",
     "paused", "prefer", "priority", "room", "run_ms", "sent_want", "siblings", "speculative", "unneeded", "want",
-    "want_extra", "workers",
+    "want_extra", "workers", "awaits_group", "backlog",
 }  # fmt: skip
 """The attributes of a scheduling class that describe one process's use of it, or a variant of it."""
 RUN_STATE = {
