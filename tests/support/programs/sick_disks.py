@@ -75,7 +75,7 @@ def main(root: Path) -> None:
             (disk / "filler").unlink()
         mount("--bind", disks[1], disks[1])  # A file system with open files cannot be remounted.
         mount("-o", "remount,ro,bind", disks[1])
-        eventually(lambda: FULL not in (text := status()) and "Read-only file system" in text)
+        eventually(lambda: (text := status()).count("is avoided") == 1 and "Read-only file system" in text)
         assert f"node {second.node_id[:12]} is avoided" in status()
         assert ftray.get([ftray.remote(here).remote(), Actor.remote().here.remote()], timeout=30) == [first.node_id] * 2
         ftray.shutdown()
