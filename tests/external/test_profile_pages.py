@@ -96,7 +96,7 @@ def test_usage_stacks_and_a_flame_graph_are_shown_and_legible(browser, scene, lo
     with opened(browser, scene.url, scene.token, look) as page:
         visit(page, "usage")
         largest = page.get_by_role("region", name="Processes").locator("tbody tr").first
-        expect(largest).to_contain_text("Embeddings")
+        expect(largest).to_contain_text("vectors")
         assert 300 <= int(largest.locator("td").last.inner_text().removesuffix(" MiB")) < 400
         expect(page.get_by_role("region", name="Functions")).to_contain_text("decode")
         problems = inspect(page, f"{look}-usage")
