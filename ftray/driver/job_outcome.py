@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ftray.base import system
-from ftray.base.serialization.errors import describe_error
+from ftray.base.serialization.errors import describe_error, origin_of
 from ftray.base.wire.messages import FilesKept
 from ftray.exceptions import FtrayError, RepeatedCallError
 from ftray.features.core import Core
@@ -53,7 +53,7 @@ def exit_with_error() -> BaseException | None:
 
 
 def job_failed(runtime: Runtime, failure: BaseException) -> Event:
-    error = Error.clipped(*describe_error(failure), TRACEBACK_CHARS_MAX)
+    error = Error.clipped(*describe_error(failure), TRACEBACK_CHARS_MAX, origin_of(failure))
     message = clip(f"job {runtime.job_id.hex()} failed: {error.headline()}")
     ids = runtime.node_id, runtime.worker_id, runtime.job_id
     return Event(system.wall_time(), "job_failed", message, "", *ids, error=error)

@@ -5,6 +5,7 @@ Role: shared by the adapters that put ftray behind another library's interface.
 
 from __future__ import annotations
 
+from ftray.base.serialization.errors import origin_of, with_origin
 from ftray.exceptions import TaskError, UnserializableException
 
 
@@ -25,10 +26,11 @@ def as_raised(error: TaskError) -> BaseException:
 def remote_traceback(error: TaskError) -> TaskError:
     """Returns the error without its cause: only the location and the remote traceback."""
     fields = TaskError._fields(error)
-    return TaskError(
+    remote = TaskError(
         fields.get("function_name", ""),
         fields.get("traceback_str", ""),
         None,
         fields.get("pid", 0),
         fields.get("node_id", ""),
     )
+    return with_origin(remote, origin_of(error))

@@ -13,6 +13,7 @@ Rules:
 - Tracebacks omit ftray's frames, unless there are no others (the fault is then ftray's). They also omit the frames of
   the event loop that calls user code. With `FULL_VARIABLE` they omit nothing.
 - If the worker lacks a frame's file, such as a script on another machine, the reader adds the source line.
+- An error names the task that it came from, also after other tasks have passed it on. The task's owner adds that.
 - References inside exceptions are pickled out of band, so their objects stay until their owner exits.
 
 Rejected: pickling the exception as a whole (one unpicklable attribute in one link loses everything).
@@ -20,6 +21,7 @@ Rejected: pickling the exception as a whole (one unpicklable attribute in one li
 
 from __future__ import annotations
 
+import contextlib
 import linecache
 import os
 import pickle
@@ -27,13 +29,13 @@ import re
 from collections.abc import Callable
 from itertools import takewhile
 from traceback import FrameSummary, TracebackException
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from ftray.base.origins import FTRAY_FOLDER
 from ftray.base.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.base.serialization.package_versions import describe_differences
 from ftray.base.wire.user_signals import raised_by_handler
-from ftray.exceptions import TaskError, UnserializableException
+from ftray.exceptions import FtrayError, TaskError, UnserializableException
 
 CHAIN_MAX = 16
 PICKLED_BYTES_MAX = 16 << 20
@@ -43,11 +45,15 @@ FULL_VARIABLE = "FTRAY_FULL_TRACEBACKS"
 
 _TASK = "task"
 _OTHER = "other"
+_ORIGIN = "_ftray_task_id"
+_PAYLOAD_FIELDS = 6
+"""The id of the task that the error came from may follow these."""
 _ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
 _LOOPS = r".*/(asyncio|trio)/\w+\.py"
 _BARE_FRAME = r'(?m)^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )'
 """A frame of a traceback without its line of source."""
 
+E = TypeVar("E")
 Link = tuple[str, bytes | None, str, str, str]
 """Relation to the previous link ("cause" or "context"), pickled exception, type name, text, why pickling failed."""
 
@@ -85,10 +91,10 @@ def argument_error(error: object, function_name: str) -> object:
         text = _ARGUMENT_FAILED.format(_type_name(error), _text_of(error))
         return TaskError(function_name, text, error, 0, getattr(error, "node_id", "")).as_instance_of_cause()
     try:
-        kind, _, _, _, _, chain = pickle.loads(error)  # type: ignore[arg-type]
+        kind, _, _, _, _, chain, *origin = pickle.loads(error)  # type: ignore[arg-type]
         if kind == _TASK or "TaskError" in chain[0][2]:
             return error
-        return pickle.dumps((_TASK, function_name, _ARGUMENT_FAILED.format(*chain[0][2:4]), 0, "", chain), 5)
+        return pickle.dumps((_TASK, function_name, _ARGUMENT_FAILED.format(*chain[0][2:4]), 0, "", chain, *origin), 5)
     except Exception:
         return error  # damaged, which its reader reports
 
@@ -105,6 +111,39 @@ def with_remark(error: object, remark: str) -> object:
         return error  # damaged, which its reader reports
 
 
+def with_origin(error: E, task_id: str) -> E:
+    """Notes the task that one of ftray's exceptions, or a payload, came from, unless it already names one."""
+    if isinstance(error, FtrayError) and task_id:
+        TaskError._fields(error).setdefault(_ORIGIN, task_id)
+    elif isinstance(error, bytes):
+        with contextlib.suppress(Exception):  # damaged, which its reader reports
+            if len(fields := pickle.loads(error)) == _PAYLOAD_FIELDS:
+                return cast(E, pickle.dumps((*fields, task_id), 5))
+    return error
+
+
+def origin_of(error: object) -> str:
+    """The id of the task that an exception or a payload came from, or else that of its nearest cause with one. Empty if
+    it came from none. Never raises."""
+    if isinstance(error, BaseException):
+        return _guarded(lambda: _first_origin(error))
+    return _guarded(lambda: pickle.loads(error)[_PAYLOAD_FIELDS])  # type: ignore[arg-type]
+
+
+def _first_origin(error: BaseException | None) -> str:
+    """A task that only passes an error on has it as the direct cause of its own."""
+    found = ""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        task_id: str = TaskError._fields(error).get(_ORIGIN, "")
+        if found and not task_id:
+            break
+        found = task_id
+        error = error.__cause__
+    return found
+
+
 def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
     """The exception for a payload of either kind. Raises only what a signal handler raises meanwhile.
 
@@ -112,14 +151,14 @@ def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
     rebuilt here, it is a plain `TaskError` whose `cause` is an `UnserializableException`.
     """
     try:
-        kind, function_name, text, pid, node, chain = pickle.loads(payload)
+        kind, function_name, text, pid, node, chain, *origin = pickle.loads(payload)
         text = re.sub(_BARE_FRAME, _with_line, text)
         cause = _load_chain(chain, text)
         if kind == _TASK:
             if isinstance(cause, UnserializableException) and (differences := describe_differences(chain[0][1] or b"")):
                 text += f"{cause.type_name} could not be unpickled. {differences}\n"
-            return TaskError(function_name, text, cause, pid, node).as_instance_of_cause()
-        return cause
+            cause = TaskError(function_name, text, cause, pid, node).as_instance_of_cause()
+        return with_origin(cause, "".join(origin))
     except Exception as error:
         if raised_by_handler(error):
             raise
@@ -152,7 +191,7 @@ def describe_error(error: object) -> tuple[str, str, str]:
             cause = cause.cause
         return _type_name(cause), _text_of(cause), remote_traceback(error) if error.__traceback__ else ""
     try:
-        _, _, text, _, _, chain = pickle.loads(error)  # type: ignore[arg-type]
+        _, _, text, _, _, chain, *_ = pickle.loads(error)  # type: ignore[arg-type]
         return chain[0][2], chain[0][3], text
     except Exception:
         return "Exception", "its error could not be read", ""

@@ -100,10 +100,12 @@ class Error(msgspec.Struct, frozen=True):
     type: str
     message: str
     traceback: str = ""
+    task_id: str = ""
+    """For a driver's uncaught exception, the task that it came from."""
 
     @classmethod
-    def clipped(cls, type_name: str, message: str, traceback: str, traceback_chars_max: int) -> Error:
-        return cls(clip(type_name, NAME_CHARS_MAX), clip(message), clip(traceback, traceback_chars_max))
+    def clipped(cls, kind: str, message: str, traceback: str, traceback_chars_max: int, task_id: str = "") -> Error:
+        return cls(clip(kind, NAME_CHARS_MAX), clip(message), clip(traceback, traceback_chars_max), task_id)
 
     def headline(self) -> str:
         return f"{self.type}: {self.message}" if self.message else self.type

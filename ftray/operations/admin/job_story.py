@@ -20,11 +20,6 @@ from ftray.operations.admin.rows import Row
 from ftray.operations.admin.state import ClusterState
 from ftray.operations.admin.task_records import Counted, count_tasks, silent_owners
 
-CANDIDATES = 100
-"""How many of the first and of the last failed tasks are compared with a job's error."""
-MESSAGE_CHARS = 100
-"""The start of a message, which the job's record has not cut."""
-
 
 def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TIMEOUT_S) -> Row:
     """Takes a submission id or a driver's job id. Raises JobNotFoundError, and the errors of `ClusterState`."""
@@ -42,27 +37,10 @@ def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TI
             story["gaps"] += _gaps(view, job_ids, tasks, is_earlier=key == "earlier")
             story["silent"] = silent_owners(tasks.answers)
     if any(FAILED in each["state_counts"] for each in story["summary"].values()):
-        story["first_failure"] = next(iter(state.failures(latest_ids, None, 1, oldest_first=True)), None)
-        story["cause"] = _cause(state, latest_ids, job["error"]) if job["error"] else None
+        story["first_failure"] = state.first_failure(latest_ids)
+    if job["error"] and job["error"]["task_id"]:
+        story["cause"] = state.get("tasks", job["error"]["task_id"])["row"]
     return story | view.caveats()
-
-
-def _cause(state: ClusterState, job_ids: Sequence[str], error: Row) -> Row | None:
-    """The first task that failed with the driver's uncaught exception. Later ones may only have passed it on."""
-    for oldest_first in (True, False):
-        rows = state.failures(job_ids, error["type"], CANDIDATES, oldest_first)
-        if alike := [row for row in rows if _has_message(row, error)] or [x for x in rows if _is_quoted(x, error)]:
-            return min(alike, key=lambda row: (not row["worker_id"], row["end_time_ms"] or 0))
-    return None
-
-
-def _has_message(task: Row, error: Row) -> bool:
-    return all(line in (task["error_message"] or "") for line in error["message"][:MESSAGE_CHARS].splitlines())
-
-
-def _is_quoted(task: Row, error: Row) -> bool:
-    """A task's record lacks the start of a long message. The driver's traceback still names the process."""
-    return f"{task['func_or_class_name']} failed (pid {task['worker_pid']}," in error["traceback"]
 
 
 def _gaps(view: ClusterView, job_ids: Sequence[str], tasks: Counted, is_earlier: bool) -> Iterator[str]:

@@ -139,13 +139,11 @@ class ClusterState:
             return tuple(row["job_ids"])
         return filters[0].values if filters else ()
 
-    def failures(self, job_ids: Sequence[str], exception_type: str | None, limit: int, oldest_first: bool) -> Rows:
-        """The first or the last tasks of these jobs that have failed, and were not cancelled by the program."""
+    def first_failure(self, job_ids: Sequence[str]) -> Row | None:
+        """The first task of these jobs that has failed, and was not cancelled by the program."""
         filters = [Filter("job_id", tuple(job_ids)), Filter("state", (FAILED.lower(),))]
         filters.append(Filter("error_type", ("task_cancelled",), negated=True))
-        filters += [Filter("exception_type", (exception_type.lower(),))] if exception_type else []
-        found: Rows = self._tasks(q.ListTasks(filters, limit, oldest_first=oldest_first))["rows"]
-        return found
+        return next(iter(self._tasks(q.ListTasks(filters, 1, oldest_first=True))["rows"]), None)
 
     def summarize(self, kind: str, job_id: str | None = None) -> Row:
         """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""

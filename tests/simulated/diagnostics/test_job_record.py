@@ -210,3 +210,98 @@ def test_the_output_and_the_history_count_the_same_calls_and_all_that_ran_are_re
     with connect(cluster) as connection:
         (job,) = with_costs(connection, [{"job_id": job_id()}])
     assert job["cost"]["repeated_s"] == pytest.approx(3 + 3 + 2 + 3, abs=0.3)
+
+
+def run_job(cluster, program):
+    """Runs a program as another job, and returns that job's story."""
+
+    def drive():
+        core = cluster.world.join_as_driver()
+        ids.append(job_id())
+        try:
+            program()
+        except Exception as error:
+            joining.leave(core, node_ends=False, failure=error)
+
+    ids = []
+    process = cluster.world.cluster.home.machine.spawn("driver", drive)
+    wait_until(lambda: not process.alive, 30, "the other job ends")
+    time.sleep(1)
+    with connect(cluster) as connection:
+        return read_story(connection, ids[0])
+
+
+@simulated(cpus=2)
+def test_a_job_s_error_names_the_task_that_it_came_from_and_not_one_that_failed_alike(cluster):
+    @ftray.remote(num_cpus=0)
+    def nested():
+        ftray.get(parse.options(name="inner").remote("one"))
+
+    @ftray.remote(num_cpus=0)
+    class Model:
+        def __init__(self, text):
+            int(text)
+
+        def predict(self):
+            pass
+
+    def as_an_executor_does():
+        try:
+            ftray.get(parse.remote("one"))
+        except TaskError as error:
+            raise as_raised(error)  # noqa: B904
+
+    def cause_of(program):
+        def after_a_handled_failure():
+            ftray.wait([parse.options(name="handled").remote("one")])
+            program()
+
+        told = run_job(cluster, after_a_handled_failure)
+        assert told["first_failure"]["name"] == "handled"
+        return told["cause"] and told["cause"]["name"]
+
+    assert cause_of(lambda: ftray.get(parse.remote("one"))) == "parse"
+    assert cause_of(lambda: int("one")) is None
+    assert cause_of(lambda: ftray.get(nap.remote(parse.remote("one")))) == "parse"
+    assert cause_of(lambda: ftray.get(nap.remote(nested.remote()))) == "inner"
+    assert cause_of(lambda: ftray.get(Model.remote("one").predict.remote())) == "Model.__init__"
+    assert cause_of(lambda: ftray.get(Model.remote(parse.remote("one")).predict.remote())) == "parse"
+    assert cause_of(as_an_executor_does) == "parse"
+
+
+@simulated(cpus=2)
+def test_the_tasks_of_a_stopped_driver_and_of_its_workers_have_rows(cluster):
+    @ftray.remote(num_cpus=0)
+    def nested():
+        ftray.get([nap.options(name="inner", resources=THERE).remote(0) for _ in range(3)])
+
+    def drive():
+        cluster.world.join_as_driver()
+        ids.append(job_id())
+        ftray.get([nested.remote(), *(nap.remote(1000) for _ in range(40))])
+
+    ids = []
+    process = cluster.world.cluster.home.machine.spawn("driver", drive)
+    time.sleep(3)
+    with connect(cluster) as connection:
+        assert stop_job(connection, ids[0])
+        wait_until(lambda: not process.alive, 30, "the other job ends")
+        time.sleep(5)
+        assert read_story(connection, ids[0])["gaps"] == []
+    rows = listed(cluster, ("job_id", ids[0]), ("state", "CANCELLED"))["rows"]
+    assert Counter(row["name"].rpartition(".")[2] for row in rows) == {"nap": 40, "nested": 1, "inner": 3}
+
+
+@simulated(nodes=0)
+def test_tasks_are_not_copied_under_the_id_of_an_earlier_node_at_the_same_address(cluster):
+    host = cluster.add_node(1, THERE)
+    owner = Owner.remote()
+    ftray.get(owner.submit.remote(2, 0))
+    with connect(cluster) as connection:
+        record = connection.read(Table.NODES, bytes.fromhex(id_of(host)))
+    head = cluster.world.cluster.heads[0].node.raylet
+    with head.reactor.lock:  # A restarted head hears of the earlier node before its death.
+        head._start_archive()[1].on_joined(msgspec.structs.replace(record, node_id=bytes(16)))
+    time.sleep(3)
+    told = story(cluster)
+    assert (told["summary"]["nap"]["state_counts"], told["gaps"]) == ({"FINISHED": 2}, [])

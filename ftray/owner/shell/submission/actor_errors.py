@@ -9,7 +9,7 @@ import dataclasses
 import re
 from typing import Any
 
-from ftray.base.serialization.errors import describe_error, load_task_error
+from ftray.base.serialization.errors import describe_error, load_task_error, origin_of, with_origin
 from ftray.base.wire.task_reports import ended_with
 from ftray.exceptions import (
     STATE_LOST,
@@ -132,14 +132,14 @@ def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
         return record
     if isinstance(record, bytes | Exception):
         why = "an argument of its constructor failed: {}: {}".format(*describe_error(record))
-        return ActorDiedError(why, actor_id=actor_id, class_name=calls.name)
+        return with_origin(ActorDiedError(why, actor_id=actor_id, class_name=calls.name), origin_of(record))
     if not isinstance(record, ActorRecord):
         return ActorDiedError("", actor_id=actor_id, class_name=calls.name)
     if record.parked:
         return parked_error(record)
     cause = cause_of(record.cause)
     if record.kind == DeathKind.CREATION_FAILED:
-        return _creation_error(calls, cause)
+        return with_origin(_creation_error(calls, cause), actor_id)  # A constructor's task has the id of its actor.
     if record.kind == DeathKind.REMOVED:
         return ActorPlacementGroupRemoved(cause.reason if cause else "", actor_id=actor_id, class_name=calls.name)
     if record.kind == DeathKind.UNSCHEDULABLE:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ftray.base.ids import INDEX0, return_id, return_ids
-from ftray.base.serialization.errors import argument_error, with_remark
+from ftray.base.serialization.errors import argument_error, with_origin, with_remark
 from ftray.base.serialization.pointers import head_of, pointer, slice_in
 from ftray.base.wire import values as kinds
 from ftray.base.wire.messages import TaskReturns, TaskYield, Value
@@ -398,6 +398,7 @@ class TaskManager:
             error = self.cancellation_error(task, has_run=was_interrupted or error is RETURNED)
         elif task.options.has_used_get and (isinstance(error, Exception) or task.options.retry_exceptions):
             error = with_remark(error, USED_GET)
+        error = with_origin(error, task.task_id.hex())
         self._features.on_task_failed(task, error)
         self.log.on_failed(task, error)
         self.history.on_failed(task)

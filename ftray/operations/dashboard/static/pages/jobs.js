@@ -84,11 +84,13 @@ function details(job, { tasks, usage, faults, output }) {
   const environment = { ...job.runtime_env };
   if (environment.env_vars) environment.env_vars = Object.keys(environment.env_vars); // The values may be secrets.
   const scope = scopeOf(job);
+  const failure = firstCause(tasks, scope);
+  const isCause = job.status === "FAILED" && Boolean(tasks?.cause); // Any other failed task may have been harmless.
   const stop = action("Stop the job", "Its driver, tasks and actors will be ended. This cannot be undone.", () => post(path(job, "stop")));
   return [
     heading(`Job ${job.submission_id || nameOf("jobs", job.job_id)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), isActive(job) && stop),
-    job.status === "FAILED" && card("Error", [h("div.remarks", firstCause(tasks, scope)), block(job.message || job.error_type, "Error")]),
-    job.status !== "FAILED" && firstCause(tasks, scope),
+    job.status === "FAILED" && card("Error", [h("div.remarks", isCause && failure), block(job.message || job.error_type, "Error")]),
+    !isCause && failure,
     progressTable(tasks, scope, "Progress", tasks?.gaps.map((gap) => notice("warn", gap))),
     Object.keys(tasks?.earlier ?? {}).length > 0 && progressTable({ summary: tasks.earlier }, scope, "Earlier starts"),
     card("Details", facts({
