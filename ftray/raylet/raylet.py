@@ -532,7 +532,7 @@ class Raylet:
             from ftray.raylet.admin.archive_feed import ArchiveFeed
 
             tasks = self.task_queries.store
-            feed = ArchiveFeed(self.logs.directory, self.info.head, self.peers, self.utilization, tasks)
+            feed = ArchiveFeed(self.logs.directory, self.info, self.peers, self.utilization, tasks)
             archive = Archive(self.reactor, self.info, tasks, self._task_copies if self.info.head else None)
             self.logs.on_written.subscribe(feed.on_written)
             self.peers.on_joined.subscribe(archive.on_joined)

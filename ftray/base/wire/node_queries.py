@@ -438,6 +438,8 @@ class FollowArchive(StructQuery["Update"]):
     samples: Position = 0
     logs: dict[str, Position] = {}
     with_logs: bool = True
+    node_id: str = ""
+    """The node that is meant. Another one may have its address by now."""
 
     @classmethod
     def answer_type(cls) -> type[Update]:

@@ -112,9 +112,9 @@ class Archive(FailsAlone):
         except (OSError, ValueError):
             return
         link.tag = source
-        link.send(
-            tool_query(1, FollowArchive(with_logs=False) if source.only_tasks else self._store.known(source.node_id))
-        )
+        query = FollowArchive(with_logs=False) if source.only_tasks else self._store.known(source.node_id)
+        query.node_id = source.node_id
+        link.send(tool_query(1, query))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         source: _Source = link.tag

@@ -22,6 +22,7 @@ from ftray.raylet.admin.archive_store import LogTails
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.base.log_files import RotatedFile
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
 
@@ -52,8 +53,9 @@ class _Head(msgspec.Struct):
 
 class ArchiveFeed:
     def __init__(
-        self, directory: str, is_head: bool, peers: PeerNodes, utilization: Utilization, tasks: TaskStore
+        self, directory: str, info: NodeInfo, peers: PeerNodes, utilization: Utilization, tasks: TaskStore
     ) -> None:
+        self._info = info
         self._tasks = tasks
         self._ticks = 0
         self._directory = directory
@@ -61,10 +63,12 @@ class ArchiveFeed:
         self._utilization = utilization
         self._tails = LogTails()
         self._heads: list[_Head] = []
-        self._polled = dict.fromkeys(("raylet.log", "dashboard.log") if is_head else ("raylet.log",), 0)
+        self._polled = dict.fromkeys(("raylet.log", "dashboard.log") if info.head else ("raylet.log",), 0)
         """How much has been read of the files that processes write to by themselves."""
 
     def on_query(self, query: Query[FollowArchive]) -> None:
+        if query.arguments.node_id != self._info.node_id.hex():
+            raise ValueError("another node has its address now")
         head = _Head(query, query.arguments)
         self._heads.append(head)
         if len(self._heads) > HEADS_MAX:
