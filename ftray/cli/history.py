@@ -124,11 +124,11 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
             return {"events": events[-limit:], "total": len(events)}
         jobs = [{"job_id": job_id, **each} for job_id, each in reversed(outcomes_of_jobs(events).items())]
         listed = {row["job_id"]: row for row in ClusterState(connection).list("jobs", (), LIMIT_MAX)["rows"]}
-        shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
         submitted = submitted_jobs(connection)
-    for job in shown:
-        records = submitted.get(job["job_id"])
-        job["submission_id"] = records and records.submission.submission_id
-        job["restarted"] = bool(records and next_start(records, job["job_id"]))
+        for job in jobs[:limit]:
+            records = submitted.get(job["job_id"])
+            job["submission_id"] = records and records.submission.submission_id
+            job["restarted"] = bool(records and next_start(records, job["job_id"]))
+        shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
     found = incidents(events)
     return {"incidents": found[:limit], "total": len(found), "jobs": shown, "total_jobs": len(jobs)}

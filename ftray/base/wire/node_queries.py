@@ -274,6 +274,8 @@ class GetTaskStream(StructQuery["NodeStream"]):
     """A start and an end in Unix time, in place of the last `window_s`."""
     job_ids: list[str] = []
     copies: list[Copy] = []
+    redone: list[str] = []
+    """The jobs whose work a later start has done again."""
 
     def times(self, now_s: float) -> tuple[float, float]:
         return self.period or (now_s - self.window_s, inf)

@@ -7,6 +7,7 @@ fetches and unfinished runs come from the workers. Each node merges its part, an
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from math import inf
 from operator import attrgetter
 
@@ -47,6 +48,8 @@ class NodeStream(msgspec.Struct):
 
     spans: list[tuple[Key, list[Span]]]
     silent: list[str]
+    cut_short: list[tuple[str, float]] = []
+    """As in `NodeTasks`."""
 
 
 def merged(spans: list[Span], column_s: float) -> list[Span]:
@@ -79,9 +82,10 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
 
 
 class Stream:
-    """Collects the spans between `since_s` and `until_s`."""
+    """Collects the spans between `since_s` and `until_s`. The runs of the jobs in `redone` are repeated work."""
 
-    def __init__(self, since_s: float, until_s: float = inf) -> None:
+    def __init__(self, since_s: float, until_s: float = inf, redone: Iterable[str] = ()) -> None:
+        self._redone = set(redone)
         self.since_s = since_s
         self._until_s = until_s
         self.spans: defaultdict[Key, list[Span]] = defaultdict(list)
@@ -94,9 +98,12 @@ class Stream:
     def add_rows(self, rows: Rows) -> None:
         for tasks in rows.finished(self.since_s):
             lanes = [((at.node_id or "", at.pid or 0, RUNNING), name, function) for name, function, at in tasks.kinds]
+            is_redone = tasks.owner.job_id in self._redone
             for kind, task_id, end_s, work_us in zip(tasks.kind_indices, tasks.task_ids, tasks.ended_s, tasks.work_us):
                 key, name, function = lanes[kind]
                 self.add(key, end_s - work_us / 1e6, end_s, name, task_id.hex(), function)
+                if is_redone:
+                    self.add((*key[:2], REPEATED), end_s - work_us / 1e6, end_s, name, task_id.hex(), function)
         for row in rows.failed():
             if row.start_time_ms and row.end_time_ms:
                 key = row.node_id or "", row.worker_pid or 0, LOST

@@ -37,12 +37,15 @@ def job_outcomes(connection: ClusterConnection) -> dict[str, dict[str, Any]]:
 
 
 def with_costs(connection: ClusterConnection, jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Adds `cost` to rows of jobs: that of their `job_ids`, or else of their `job_id`."""
+    """Adds `cost` to rows of jobs: that of their `job_ids`, or else of their `job_id`, which may be `restarted`."""
     ids = [job.get("job_ids") or [job["job_id"]] if job["job_id"] else [] for job in jobs]
     wanted = {job_id for each in ids for job_id in each}
     prefix = prefix_of(bytes.fromhex(min(wanted))) if len(wanted) == 1 else COSTS
     accounts = accounts_by_job(connection.kv_scan(HISTORY, prefix, cached=True)) if wanted else {}
-    return [job | {"cost": cost_of(accounts, each, job.get("earlier_job_ids", ()))} for job, each in zip(jobs, ids)]
+    return [
+        job | {"cost": cost_of(accounts, each, each if job.get("restarted") else job.get("earlier_job_ids", ()))}
+        for job, each in zip(jobs, ids)
+    ]
 
 
 def failed_tasks(connection: ClusterConnection) -> list[FailedTask]:

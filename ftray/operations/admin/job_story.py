@@ -5,12 +5,9 @@ Role: shell, stateless. The job's page and `ftray job status` show it; docs/refe
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 
-from ftray.base.ids import short
 from ftray.base.wire.task_reports import ENDED_STATES, FAILED
-from ftray.base.wire.text import counted
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin import task_rows
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
@@ -18,7 +15,7 @@ from ftray.operations.admin.jobs import not_found
 from ftray.operations.admin.nodes import ClusterView, read_view
 from ftray.operations.admin.rows import Row
 from ftray.operations.admin.state import ClusterState
-from ftray.operations.admin.task_records import Counted, count_tasks, silent_owners
+from ftray.operations.admin.task_records import Counted, count_tasks, describe_losses, silent_owners
 
 
 def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TIMEOUT_S) -> Row:
@@ -44,15 +41,7 @@ def read_story(connection: ClusterConnection, job_id: str, timeout_s: float = TI
 
 
 def _gaps(view: ClusterView, job_ids: Sequence[str], tasks: Counted, is_earlier: bool) -> Iterator[str]:
-    cut_short = sorted(each for answer in tasks.answers for each in answer.cut_short)
-    if cut_short:
-        nodes = ", ".join(short(bytes.fromhex(node_id)) for node_id, _ in cut_short[:3])
-        nodes += ", ..." if len(cut_short) > 3 else ""
-        end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(max(time_s for _, time_s in cut_short)))
-        yield (
-            f"The job lost {counted(len(cut_short), 'node')} from which it submitted tasks ({nodes}). What was "
-            f"recorded there after {end} is missing, and the unfinished tasks count as cancelled."
-        )
+    yield from describe_losses("The job", [each for answer in tasks.answers for each in answer.cut_short])
     answered = {node.node_id for node in view.nodes}
     for job_id in job_ids:
         record = view.tables.get(Table.JOBS, {}).get(bytes.fromhex(job_id))

@@ -5,16 +5,18 @@ Role: shell, stateless. Each part is read from one head, the one with most of it
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from ftray.base.ids import HEAD_RESOURCE
+from ftray.base.ids import HEAD_RESOURCE, short
 from ftray.base.wire.node_queries import ListTaskCopies, ListTasks, NodeTasks
 from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.task_records import Copy
+from ftray.base.wire.text import counted
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.nodes import Answers, ClusterView, live_nodes
 
@@ -58,6 +60,18 @@ def count_tasks(view: ClusterView, job_ids: Sequence[str]) -> Counted:
     copies = find_copies(view, job_ids, with_dropped=bool(job_ids))
     answers += ask_copies(view, query, copies)
     return Counted([answer for _, answer in answers], [copy for each in copies.values() for copy in each])
+
+
+def describe_losses(who: str, cut_short: Sequence[tuple[str, float]]) -> Iterator[str]:
+    """What is missing because nodes have died with their owners, if any have."""
+    if node_ids := sorted({node_id for node_id, _ in cut_short}):
+        nodes = ", ".join(short(bytes.fromhex(each)) for each in node_ids[:3]) + ", ..." * (len(node_ids) > 3)
+        end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(max(time_s for _, time_s in cut_short)))
+        yield (
+            f"{who} lost {counted(len(node_ids), 'node')} from which it submitted tasks ({nodes}). What was recorded "
+            f"there after {end} is missing. The unfinished tasks count as cancelled, and the time that they had run is "
+            "in neither the cost nor the task stream."
+        )
 
 
 def silent_owners(answers: Iterable[NodeTasks]) -> list[str]:

@@ -17,8 +17,10 @@ from ftray.base.wire.task_stream import COLUMNS, KINDS, LOST, REPEATED, NodeStre
 from ftray.gcs.state.rows import describe_cause
 from ftray.gcs.state.tables import ActorRecord, NodeRecord, Table, WorkerFailureRecord
 from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.driver_deaths import next_start
+from ftray.operations.admin.names import submitted_jobs
 from ftray.operations.admin.nodes import read_view
-from ftray.operations.admin.task_records import ask_copies, find_copies
+from ftray.operations.admin.task_records import ask_copies, describe_losses, find_copies
 
 TIMEOUT_S = 3.0
 
@@ -33,7 +35,7 @@ def read_stream(
 ) -> dict[str, Any]:
     """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
     view = read_view(connection, optional=(Table.ACTORS,), timeout_s=TIMEOUT_S)
-    query = GetTaskStream(window_s, period, list(job_ids))
+    query = GetTaskStream(window_s, period, list(job_ids), redone=_redone(connection) if view.tables else [])
     answers = [answer for _, answer in view.ask(query)]
     answers += [answer for _, answer in ask_copies(view, query, find_copies(view, job_ids, bool(job_ids)))]
     silent = [process for answer in answers for process in answer.silent]
@@ -42,7 +44,17 @@ def read_stream(
     for lane in stream["lanes"]:
         lane["hostname"] = hostnames.get(lane["node_id"], "")
     stream["lanes"].sort(key=lambda lane: lane["hostname"])
-    return {**stream, "silent": silent, "now_s": time.time(), **view.caveats()}
+    gaps = describe_losses("The job" if job_ids else "A job", [x for answer in answers for x in answer.cut_short])
+    return {**stream, "silent": silent, "gaps": list(gaps), "now_s": time.time(), **view.caveats()}
+
+
+def _redone(connection: ClusterConnection) -> list[str]:
+    """The drivers whose jobs have started again from the beginning. Rows do not say which runs checkpoints keep."""
+    return [
+        job_id
+        for job_id, job in submitted_jobs(connection).items()
+        if next_start(job, job_id) and not any(driver.resumable for driver in job.drivers)
+    ]
 
 
 def actors_by_process(actors: Iterable[ActorRecord]) -> dict[tuple[str, int], dict[str, str]]:

@@ -143,6 +143,10 @@ class TaskCopies:
                     found[kind] += wanted
         return Rows({kind: sorted(pieces, key=lambda each: each.time_s) for kind, pieces in found.items()})
 
+    def _cut_short(self, copies: Sequence[Copy]) -> list[tuple[str, float]]:
+        dead = ((x.node_id, self._summary(x.job_id, x.node_id)) for x in copies if x.node == "dead")
+        return [(node_id, summary.time_s) for node_id, summary in dead if summary is not None and summary.has_owners]
+
     def on_list(self, query: Query[ListTaskCopies]) -> None:
         asked = query.arguments
         answered = set(asked.answered)
@@ -172,8 +176,7 @@ class TaskCopies:
             for copy, summary in parts:
                 add_rows(counts, summary.counts, {PENDING_NODE_ASSIGNMENT: CANCELLED} if copy.node == "dead" else {})
             paces = combined((name, x.pace(0.0)) for _, summary in parts for name, x in summary.stages.items())
-            cut = [(x.node_id, summary.time_s) for x, summary in parts if summary.has_owners and x.node == "dead"]
-            return NodeTasks([], rows, total, count_rows(counts), paces, now_s, cut)
+            return NodeTasks([], rows, total, count_rows(counts), paces, now_s, self._cut_short(others))
 
         self._reply(query, answer)
 
@@ -182,11 +185,14 @@ class TaskCopies:
         self._reply(query, lambda: self._rows(asked.copies, asked.task_id).attempts_of(asked.task_id))
 
     def on_stream(self, query: Query[GetTaskStream]) -> None:
-        stream = Stream(*query.arguments.times(system.wall_time()))
+        asked = query.arguments
+        since_s, until_s = asked.times(system.wall_time())
+        stream = Stream(since_s, until_s, asked.redone)
 
         def answer() -> NodeStream:
-            stream.add_rows(self._rows(query.arguments.copies, since_s=stream.since_s))
-            return NodeStream(stream.merge(), [])
+            stream.add_rows(self._rows(asked.copies, since_s=since_s))
+            cut = [(node_id, end_s) for node_id, end_s in self._cut_short(asked.copies) if since_s <= end_s <= until_s]
+            return NodeStream(stream.merge(), [], cut)
 
         self._reply(query, answer)
 

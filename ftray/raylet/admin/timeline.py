@@ -79,7 +79,7 @@ class Timeline:
     def on_stream(self, query: Query[GetTaskStream]) -> None:
         from ftray.base.wire.task_stream import Stream  # Few nodes need it.
 
-        stream = Stream(*query.arguments.times(system.wall_time()))
+        stream = Stream(*query.arguments.times(system.wall_time()), query.arguments.redone)
         job_ids = query.arguments.job_ids
 
         def is_wanted(job_id: bytes) -> bool:

@@ -2,7 +2,7 @@
 import { list, source } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, duration, number, sum } from "../format.js";
-import { absent, card, choice, empty, heading, scope, shortId } from "../parts.js";
+import { absent, card, choice, empty, heading, notice, scope, shortId } from "../parts.js";
 import { href, navigate, redraw, store } from "../store.js";
 import { UNZOOMED, selection, zoomButtons, zoomHandlers } from "../zoom.js";
 import { scopeOf } from "./jobs.js";
@@ -38,6 +38,7 @@ export default {
   view: ({ stream, jobs }) => [
     heading("Task stream", "What each worker has done, and which work was repeated.", scope("node_id"), jobChoice(jobs?.rows ?? []),
       choice("Last", chosenWindow(), WINDOWS, (window) => navigate({ window, ...UNZOOMED }))),
+    stream?.gaps.map((gap) => notice("warn", gap)),
     card("Workers", absent(stream) ?? (stream.lanes.length ? lanes(stream) : empty("No tasks in this period", "Choose a longer one, or run a program.")),
       zoomButtons(stream)),
   ],
