@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from ftray.base.wire.text import visible
+from ftray.base.wire.text import one_line, visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.tables import Rows, console, date_time
 from ftray.gcs.history.costs import duration
@@ -47,7 +47,7 @@ def _show(answer: dict[str, Any]) -> None:
             start_s = job["start_s"]
             end_s = job["end_s"]
             verb = "restarted" if job["restarted"] else "failed"
-            outcome = f"{verb}: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
+            outcome = f"{verb}: {one_line(job['reason'])}" if job["failed"] else OUTCOMES[job["status"]]
             name = f"{job['job_id']} {visible(job['submission_id'] or '', 40)}".strip()
             took = duration(end_s - start_s) if start_s and end_s else ""
             cost = [duration(job["cost"][x]) if job["cost"] else "" for x in ("useful_s", "repeated_s", "waiting_s")]

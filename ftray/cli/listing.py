@@ -16,7 +16,7 @@ import click
 
 from ftray.base.wire.filters import LIMIT_MAX
 from ftray.base.wire.node_queries import GetNode
-from ftray.base.wire.text import visible
+from ftray.base.wire.text import one_line, visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import warn
 from ftray.cli.tables import Rows, amount, console, date_time, show_caveats, size
@@ -289,7 +289,7 @@ def _shown_job(row: dict[str, Any]) -> dict[str, Any]:
         "took": f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else "",
         "pid": row["pid"] or None,
         "entrypoint": visible(row["entrypoint"], ENTRYPOINT_CHARS_MAX),
-        "reason": visible(row["reason"].partition(" Its last output:")[0], DETAIL_CHARS_MAX),
+        "reason": visible(one_line(row["reason"].partition(" Its last output:")[0]), DETAIL_CHARS_MAX),
     }
 
 

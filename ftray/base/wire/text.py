@@ -26,6 +26,11 @@ def plain(text: str) -> str:
     return re.sub(_CONTROL, lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
 
 
+def one_line(text: str) -> str:
+    """Joins the lines of a message, for a cell or a headline."""
+    return " ".join(text.split())
+
+
 def last_drawn(text: str) -> str:
     """Leaves the last state of each line that a progress bar has redrawn with carriage returns."""
     return "\n".join(line.rstrip("\r").rpartition("\r")[2] for line in text.split("\n"))

@@ -52,6 +52,10 @@ export function words(constant) {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
+export function shellWord(text) {
+  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}
+
 export function amount(resource, value) {
   return resource.endsWith("memory") ? bytes(value) : number(value);
 }

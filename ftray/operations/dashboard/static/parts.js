@@ -39,6 +39,7 @@ const TONES = {
   bad: "FAILED DEAD PARKED LOST RAISED AWAY",
   idle: "STOPPED CANCELLED REMOVED OVERTAKEN",
 };
+const OPEN_SHARE = 0.85;
 const LABELS = {
   PENDING_ARGS_AVAIL: "Waiting for arguments",
   PENDING_NODE_ASSIGNMENT: "Waiting for a node",
@@ -150,10 +151,11 @@ export function tally(...countsByState) {
   return { total, finished, failed, cancelled, running, pending: total - finished - failed - cancelled - running };
 }
 
-export function progress({ total, finished, failed, cancelled, running, pending }) {
+/** With `isOpen` more tasks may follow, or would have, so finished ones alone do not fill the bar. */
+export function progress({ total, finished, failed, cancelled, running, pending }, isOpen = false) {
   const parts = [["good", finished, "finished"], ["bad", failed, "failed"], ["busy", running, "running"], ["idle", pending, "pending"], ["void", cancelled, "cancelled"]];
   const legend = parts.map(([tone, value, label]) => value > 0 && h("span.key", { key: tone, class: tone }, `${number(value)} ${label} `));
-  return h("span.progress", bar(parts, total), h("span.legend", legend));
+  return h("span.progress", bar(parts, isOpen && finished === total ? total / OPEN_SHARE : total), h("span.legend", legend));
 }
 
 export function choice(label, value, options, onchange) {

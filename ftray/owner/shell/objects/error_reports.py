@@ -13,6 +13,7 @@ from collections.abc import Iterable
 
 from ftray.base.backoff import Backoff
 from ftray.base.serialization.errors import describe_error
+from ftray.base.wire.text import one_line
 from ftray.gcs.history.events import NAME_CHARS_MAX, clip
 from ftray.owner.references.table import Entry
 from ftray.owner.shell.rpc.raylet_client import RayletClient
@@ -71,8 +72,8 @@ class ErrorReports:
             return
         type_name, message, traceback = describe_error(failure.error)
         details = clip(traceback or f"{type_name}: {message}", DETAILS_CHARS_MAX)
-        one_line = " ".join(clip(message).split())
-        if text := self._reports.add(clip(failure.name, NAME_CHARS_MAX), clip(type_name), one_line, details):
+        headline = one_line(clip(message))
+        if text := self._reports.add(clip(failure.name, NAME_CHARS_MAX), clip(type_name), headline, details):
             log.error("%s", text)
         elif not self._is_counting:
             self._is_counting = True

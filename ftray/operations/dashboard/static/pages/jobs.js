@@ -2,7 +2,7 @@ import { get, list, one, post, source } from "../api.js";
 import { h } from "../dom.js";
 import { jobFiles } from "../files.js";
 import { follower, logView } from "../follow.js";
-import { clock, duration, elapsed, pairs, words } from "../format.js";
+import { clock, duration, elapsed, pairs, shellWord, words } from "../format.js";
 import { nameOf } from "../names.js";
 import { action, badge, block, card, facts, heading, idLink, missing, notice } from "../parts.js";
 import { profiler } from "../profiler.js";
@@ -91,8 +91,8 @@ function details(job, { tasks, usage, faults, output }) {
     heading(`Job ${job.submission_id || nameOf("jobs", job.job_id)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), isActive(job) && stop),
     job.status === "FAILED" && card("Error", [h("div.remarks", isCause && failure), block(job.message || job.error_type, "Error")]),
     !isCause && failure,
-    progressTable(tasks, scope, "Progress", tasks?.gaps.map((gap) => notice("warn", gap))),
-    Object.keys(tasks?.earlier ?? {}).length > 0 && progressTable({ summary: tasks.earlier }, scope, "Earlier starts"),
+    progressTable(tasks, scope, { remarks: tasks?.gaps.map((gap) => notice("warn", gap)), isOpen: job.status !== "SUCCEEDED" }),
+    Object.keys(tasks?.earlier ?? {}).length > 0 && progressTable({ summary: tasks.earlier }, scope, { title: "Earlier starts", isOpen: true }),
     card("Details", facts({
       Type: words(job.type),
       Message: job.status !== "FAILED" && remark(job),
@@ -114,7 +114,7 @@ function details(job, { tasks, usage, faults, output }) {
       "See also": job.job_id && Object.entries(SEE_ALSO).map(([page, label]) => h("a.spaced", { href: href(page, "", { job_id: scope }) }, label)),
     })),
     profiler("job", idOf(job), job.status === "RUNNING"),
-    job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
+    job.submission_id && logView("Output", output, `ftray job logs ${shellWord(job.submission_id)}`),
     jobFiles(idOf(job), job.status),
     usage && (isActive(job) || usage.functions.length > 0) && usageTables(usage, scope, 5).slice(isActive(job) ? 0 : 1),
     relatedFaults(faults),

@@ -72,10 +72,10 @@ export function byAttention(a, b) {
 const rate = (perSecond) => perSecond && (perSecond < 1 ? `${duration(1 / perSecond)} each` : `${number(Number(perSecond.toPrecision(3)))}/s`);
 const end = (seconds) => seconds != null && h("span", { title: `At about ${clock(Date.now() + 1000 * seconds)}` }, `in ${duration(Math.max(1, seconds))}`);
 
-/** `title` and `remarks` are those of the table. */
-export function progressTable(data, job_id, title = "Progress", remarks = []) {
+/** `title` and `remarks` are those of the table. `isOpen` says that the job has not succeeded. */
+export function progressTable(data, job_id, { title = "Progress", remarks = [], isOpen = false } = {}) {
   const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, ...each, ...tally(each.state_counts) }));
-  const done = (row) => `${number(row.done)} of ${number(row.known)}`;
+  const done = (row) => `${number(row.done)} of ${number(row.known)}${isOpen && row.finished === row.total ? " submitted" : ""}`;
   const inBrief = (row) => [done(row), row.rate_per_s && `, ${rate(row.rate_per_s)}`, row.remaining_s != null && [", ends ", end(row.remaining_s)]];
   return table({
     title,
@@ -86,7 +86,7 @@ export function progressTable(data, job_id, title = "Progress", remarks = []) {
     step: 5,
     columns: [
       column("Function", "name", (name) => h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)), "name"),
-      column("Progress", (row) => row.done / row.known, (_, row) => [progress(row), h("div.quiet.small.narrow", inBrief(row))], "wide"),
+      column("Progress", (row) => row.done / row.known, (_, row) => [progress(row, isOpen), h("div.quiet.small.narrow", inBrief(row))], "wide"),
       column("Done", "known", (_, row) => done(row), "number minor"),
       column("Rate", "rate_per_s", rate, "number minor"),
       rows.some((row) => row.unfinished) && column("Ends", "remaining_s", end, "number minor"),
