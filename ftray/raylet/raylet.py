@@ -444,7 +444,7 @@ class Raylet:
         server.register(q.ReadLog, logs.on_read)
         server.register(q.AddToHistory, self.history.on_query)
         server.register(q.GetJobCost, self.costs.on_query)
-        server.register(q.StopJobs, self.jobs.on_stop_query)
+        server.register(q.StopJobs, partial(self.jobs.on_stop_query, tasks.before_stop))
         server.register(q.StartDrain, self.drain.on_drain_query)
         server.register(q.WatchDrain, self.drain.on_watch_query)
         server.register(q.GetDrainDeadline, self.drain.on_deadline_query)

@@ -191,6 +191,14 @@ def task_row(
     )
 
 
+def cancelled_row(row: TaskRow, now_s: float) -> TaskRow:
+    """The row of an unfinished task that ends with its owner."""
+    why = f"its owner, {row.owner_type.lower()} {row.owner_pid}, exited before it ended"
+    return msgspec.structs.replace(
+        row, state=CANCELLED, reason="", end_time_ms=int(now_s * 1e3), error_type="OWNER_DIED", error_message=why
+    )
+
+
 class FinishedTasks(msgspec.Struct, array_like=True):
     """Successful tasks of one owner, oldest first, as columns."""
 

@@ -5,12 +5,14 @@ Role: shell, under the reactor's lock.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, cast
 
 import msgspec
 
 from ftray.base import system
+from ftray.base.wire.filters import LIMIT_MAX
 from ftray.base.wire.messages import ReportTasks
 from ftray.base.wire.process_queries import ListOwnedTasks
 from ftray.base.wire.router import Router, decode_payload
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 REPLY_MS = 1_500.0
 COLLECT_MS = 100.0
+STOP_MS = 600.0
+"""How long a driver may take to list its tasks before its job is stopped. Whoever stops it waits a second."""
 _decode_report = msgspec.msgpack.Decoder(TaskReport).decode
 
 
@@ -86,3 +90,25 @@ class TaskQueries:
             then(job_id)
 
         self._node.queries.ask(owners, ListOwnedTasks(), COLLECT_MS, on_collected)
+
+    def before_stop(self, job_ids: Container[bytes], then: Callable[[], None]) -> None:
+        """Notes the unfinished tasks of these jobs' drivers, since SIGTERM ends them without a last report.
+
+        Each answer is noted as it arrives, so that the driver's next report corrects it."""
+        drivers = [x for x in self._node.clients.by_id.values() if x.job_id in job_ids and x.driver]
+        waiting = {each.worker_id for each in drivers}
+        query = ListOwnedTasks(limit=min(self._node.reactor.config.task_events_max, LIMIT_MAX))
+
+        def on_reply(replies: list[Reply[ProcessTasks]]) -> None:
+            (reply,) = replies
+            with contextlib.suppress(ValueError, OverflowError):
+                if (answer := reply.answer) is not None:
+                    self.store.on_owner_ending(reply.worker_id, answer.sent + answer.rows, system.wall_time())
+            waiting.remove(reply.worker_id)
+            if not waiting:
+                then()
+
+        for driver in drivers:
+            self._node.queries.ask([driver], query, STOP_MS, on_reply)
+        if not drivers:
+            then()

@@ -6,8 +6,9 @@ head follows the store at its own speed. A head that falls behind skips the rows
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import takewhile
 
 import msgspec
@@ -33,8 +34,11 @@ from ftray.base.wire.task_reports import (
     PENDING_NODE_ASSIGNMENT,
     CountRows,
     Counts,
+    FinishedTasks,
     TaskReport,
+    TaskRow,
     add_count,
+    cancelled_row,
     count_rows,
 )
 
@@ -91,12 +95,17 @@ class TaskStore:
         """In the order of their last changes."""
         self._merged = _Part("")
         self._changes = 0
+        self._unfinished: dict[bytes, dict[str, msgspec.Raw]] = {}
+        """By owner and task id, the rows to add if the owner goes without reporting these tasks."""
 
     def on_report(self, job_id: str, owner_id: bytes, report: TaskReport, now_s: float) -> None:
         part = self._parts.get(job_id) or _Part(job_id)
         part.changed_s = now_s
         part.by_owner[owner_id] = report.counts
         self._on_changed(part)
+        if unfinished := self._unfinished.get(owner_id):
+            for task_id in _ended_ids(report):
+                unfinished.pop(task_id, None)
         for function, (count, wall_us) in report.times.items():
             part.add_times(function, count, wall_us, now_s)
         failed = [row for row in report.failed if row.state == FAILED]
@@ -115,14 +124,21 @@ class TaskStore:
         if len(self._parts) > PARTS_MAX:
             self._merge_oldest()
 
+    def on_owner_ending(self, owner_id: bytes, unfinished: Iterable[TaskRow], now_s: float) -> None:
+        """Takes the tasks of an owner that is about to be killed. It may still finish some."""
+        self._unfinished[owner_id] = {x.task_id: msgspec.Raw(_encode(cancelled_row(x, now_s))) for x in unfinished}
+
     def on_owner_gone(self, job_id: str, owner_id: bytes, now_s: float) -> None:
         """The tasks that a killed owner had not finished have ended with it."""
+        rows = list(self._unfinished.pop(owner_id, {}).values())
         if (part := self._parts.get(job_id)) is not None and owner_id in part.by_owner:
             for function, task_type, state, count in part.by_owner.pop(owner_id):
                 state = CANCELLED if state == PENDING_NODE_ASSIGNMENT else state
                 add_count(part.of_exited, function, task_type, state, count)
             part.changed_s = now_s
             self._on_changed(part)
+            if rows:
+                self._append(part.piece("cancelled", len(rows), _encode(rows)))
 
     def _on_changed(self, part: _Part) -> None:
         self._changes += 1
@@ -185,6 +201,12 @@ class TaskStore:
             size_bytes_max -= len(piece.data)
             sent[piece.kind] = change
             yield piece
+
+
+def _ended_ids(report: TaskReport) -> Iterator[str]:
+    yield from (row.task_id for row in report.failed)
+    with contextlib.suppress(ValueError):
+        yield from map(bytes.hex, msgspec.msgpack.decode(report.finished, type=FinishedTasks).task_ids)
 
 
 def _after(pieces: deque[tuple[int, Piece]], change: int) -> list[tuple[int, Piece]]:

@@ -136,8 +136,9 @@ class Jobs:
                 self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), lambda result: None)
             self.end(driver.job_id)
 
-    def on_stop_query(self, query: Query[StopJobs]) -> None:
-        """Raises ValueError for a bad grace time, or a driver that this node may not signal."""
+    def on_stop_query(self, prepare: Callable[[list[bytes], Callable[[], None]], None], query: Query[StopJobs]) -> None:
+        """Replies once `prepare` has called back. Raises ValueError for a bad grace time, or a driver that this node
+        may not signal."""
         job_ids = [bytes.fromhex(each) for each in query.arguments.job_ids]
         grace_ms = submissions.check_grace(query.arguments.grace_s) * 1000
         drivers = []
@@ -152,7 +153,7 @@ class Jobs:
                 raise ValueError(f"this node may not signal the driver, process {driver.pid}: stop it on its machine")
             self._stopped.add(driver.job_id)
             self._reactor.call_later(grace_ms, partial(self._kill, driver))
-        query.reply({"drivers": len(drivers)})
+        prepare(job_ids, lambda: query.reply({"drivers": len(drivers)}))
 
     def _kill(self, driver: Client) -> None:
         self._signal(driver, signal.SIGKILL)

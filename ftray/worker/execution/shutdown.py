@@ -210,6 +210,8 @@ class Shutdown:
         if signum == EXIT_SIGNAL:
             self.exit()
         self._signal_code = TERMINATED
+        with runtime.lock:
+            self._report_tasks()
         self._run_exit_functions()
         system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
         system.kill(system.getpid(), signal.SIGTERM)

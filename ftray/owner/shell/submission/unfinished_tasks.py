@@ -29,6 +29,7 @@ from ftray.base.wire.task_reports import (
     TaskQuery,
     TaskRow,
     add_count,
+    cancelled_row,
     count_rows,
     task_row,
 )
@@ -137,19 +138,13 @@ class UnfinishedTasks:
     def report_exit(self) -> None:
         """Sends the last report, in which the unfinished tasks are cancelled: they end with their owner."""
         log = self._log
-        now_ms = int(system.wall_time() * 1e3)
+        now_s = system.wall_time()
         owner = log.owner()
         room = self._runtime.config.task_events_max
         for group in self.groups():
             group.add_to(log.counts, CANCELLED)
             for task in islice(group.tasks, max(room, 1)):
-                row = group.row(owner, task)
-                row.state = CANCELLED
-                row.reason = ""
-                row.end_time_ms = now_ms
-                row.error_type = "OWNER_DIED"
-                row.error_message = f"its owner, {owner.type.lower()} {owner.pid}, exited before it ended"
-                log.add_failed(row, counted=True)
+                log.add_failed(cancelled_row(group.row(owner, task), now_s), counted=True)
                 room -= 1
         log.close()
 
