@@ -55,6 +55,8 @@ if sys.argv[1] == "fail":
     ftray.wait(parsed, num_returns=len(parsed))
     waiting = [featurize.remote(100) for _ in range(259)]
     ftray.get(featurize.remote(0, parsed[7]))
+if sys.argv[1] == "stop":
+    ftray.get(check.remote("1"))
 ftray.get([featurize.remote(number) for number in range(300 if sys.argv[1] == "stop" else 70)])
 """
 
@@ -137,7 +139,8 @@ def test_a_job_has_a_rate_and_an_end_and_once_stopped_no_full_bar(browser, clust
         looks(page, "running")
         client.stop_job("stopped")
         expect(card(page, "Progress")).to_contain_text("60 finished 240 cancelled")
-        assert card(page, "Progress").locator(".bar .good").evaluate("part => part.style.width") == "20%"
+        widths = card(page, "Progress").locator(".bar .good").evaluate_all("all => all.map((x) => x.style.width)")
+        assert sorted(widths) == ["20%", "85%"]  # All tasks of `check` have finished.
 
 
 def test_the_record_outlives_the_driver_s_node_the_leader_and_all_heads(browser, cluster, tmp_path):
@@ -167,6 +170,8 @@ def test_the_record_outlives_the_driver_s_node_the_leader_and_all_heads(browser,
             expect(page.locator("canvas")).to_have_count(2)
             labels = page.locator("canvas").evaluate_all("all => all.map((each) => each.ariaLabel)")
             assert sorted(re.findall(r"Running: (\d+) times", " ".join(labels))) == ["60", "70"]
+            assert re.findall(r"Repeated: (\d+) times", " ".join(labels)) == ["60"]
+            expect(page.locator("main")).to_contain_text("in neither the cost nor the task stream")
             looks(page, "stream")
 
     leader = cluster.leader()

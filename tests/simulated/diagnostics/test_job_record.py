@@ -6,18 +6,25 @@ import logging
 import re
 import signal
 import time
+from collections import Counter
 
+import msgspec
 import pytest
 from support.processes import wait_until
 from support.simulated.history import connect, settled
 from support.simulation import id_of, simulated
 
 import ftray
+from ftray.base.wire.node_queries import StopJobs
 from ftray.driver import joining
+from ftray.exceptions import TaskError
+from ftray.gcs.state.tables import Table
 from ftray.operations.admin.history import with_costs
 from ftray.operations.admin.job_story import read_story
+from ftray.operations.admin.nodes import read_view
 from ftray.operations.admin.state import ClusterState
 from ftray.operations.admin.task_stream import read_attempts, read_stream
+from ftray.util.errors import as_raised
 
 THERE = {"there": 1}
 
@@ -85,6 +92,7 @@ def test_the_tasks_of_a_dead_node_are_read_from_the_head_that_has_most(cluster):
     assert runs_in_stream(cluster) == 6
     assert listed(cluster, ("state", "FAILED"))["total"] == 2
     with connect(cluster) as connection:
+        assert read_stream(connection, 3600, "", 100, [job_id()])["gaps"] == told["gaps"][:1]
         assert ClusterState(connection).get("tasks", task_id)["row"]["state"] == "FINISHED"
         assert [x["outcome"] for x in read_attempts(connection, task_id, id_of(doomed))["attempts"]] == ["FINISHED"]
     lost.start()
@@ -253,13 +261,16 @@ def test_a_job_s_error_names_the_task_that_it_came_from_and_not_one_that_failed_
 
     def cause_of(program):
         def after_a_handled_failure():
-            ftray.wait([parse.options(name="handled").remote("one")])
+            with pytest.raises(ValueError):
+                ftray.get(parse.options(name="handled").remote("one"))
+            time.sleep(0.1)
             program()
 
         told = run_job(cluster, after_a_handled_failure)
         assert told["first_failure"]["name"] == "handled"
         return told["cause"] and told["cause"]["name"]
 
+    cluster.collect_crashes()  # A node logs a job's failure as an error.
     assert cause_of(lambda: ftray.get(parse.remote("one"))) == "parse"
     assert cause_of(lambda: int("one")) is None
     assert cause_of(lambda: ftray.get(nap.remote(parse.remote("one")))) == "parse"
@@ -273,7 +284,7 @@ def test_a_job_s_error_names_the_task_that_it_came_from_and_not_one_that_failed_
 def test_the_tasks_of_a_stopped_driver_and_of_its_workers_have_rows(cluster):
     @ftray.remote(num_cpus=0)
     def nested():
-        ftray.get([nap.options(name="inner", resources=THERE).remote(0) for _ in range(3)])
+        ftray.get([nap.options(name="inner").remote(1000) for _ in range(3)])
 
     def drive():
         cluster.world.join_as_driver()
@@ -284,7 +295,8 @@ def test_the_tasks_of_a_stopped_driver_and_of_its_workers_have_rows(cluster):
     process = cluster.world.cluster.home.machine.spawn("driver", drive)
     time.sleep(3)
     with connect(cluster) as connection:
-        assert stop_job(connection, ids[0])
+        assert len(read_view(connection).ask(StopJobs(ids, 1, submitted=True))) == 2
+        process.send_signal(signal.SIGTERM)  # As its supervisor does after that notice.
         wait_until(lambda: not process.alive, 30, "the other job ends")
         time.sleep(5)
         assert read_story(connection, ids[0])["gaps"] == []
@@ -299,9 +311,10 @@ def test_tasks_are_not_copied_under_the_id_of_an_earlier_node_at_the_same_addres
     ftray.get(owner.submit.remote(2, 0))
     with connect(cluster) as connection:
         record = connection.read(Table.NODES, bytes.fromhex(id_of(host)))
-    head = cluster.world.cluster.heads[0].node.raylet
-    with head.reactor.lock:  # A restarted head hears of the earlier node before its death.
-        head._start_archive()[1].on_joined(msgspec.structs.replace(record, node_id=bytes(16)))
+    archive = cluster.world.cluster.heads[0].node.raylet._start_archive()[1]
+    archive._dials_left = 0  # The head's own process must dial, at its next tick.
+    # A restarted head may hear of the earlier node before it hears of its death.
+    archive.on_joined(msgspec.structs.replace(record, node_id=bytes(16)))
     time.sleep(3)
     told = story(cluster)
     assert (told["summary"]["nap"]["state_counts"], told["gaps"]) == ({"FINISHED": 2}, [])

@@ -12,8 +12,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.base.wire.task_records import Copy, Stage
-from ftray.base.wire.task_reports import FAILED, NORMAL_TASK, RAISED, TaskQuery, TaskReport, TaskRow
-from ftray.gcs.history.costs import Account, cost_of
+from ftray.base.wire.task_reports import (
+    FAILED,
+    NORMAL_TASK,
+    RAISED,
+    RUNNING,
+    FinishedTasks,
+    Owner,
+    Site,
+    TaskQuery,
+    TaskReport,
+    TaskRow,
+)
+from ftray.base.wire.task_stream import Stream
+from ftray.gcs.history.costs import Account, account_key, cost_of, encode_account
+from ftray.operations.admin.history import with_costs
 from ftray.raylet.admin import task_copies
 from ftray.raylet.admin.job_log_files import KEEP_S
 from ftray.raylet.admin.task_copies import TaskCopies
@@ -27,6 +40,12 @@ def fail(store, number, message=""):
     row = TaskRow(f"{number:032x}", "f", "f", NORMAL_TASK, FAILED, 0, JOB, end_time_ms=number, error_type=RAISED)
     row.error_message = message
     store.on_report(JOB, b"owner", TaskReport([], 0, b"", [row], 0, 0, 0, [], [], {}), number)
+
+
+def finished(number):
+    """A task that has run for two seconds."""
+    columns = [0], [number.to_bytes(16)], [0], [b""], [0.0], [9.0], [2_000_000]
+    return msgspec.msgpack.encode(FinishedTasks(Owner(JOB, "ab", 1, "DRIVER"), [("f", "f", Site(pid=2))], *columns))
 
 
 def started(folder):
@@ -102,3 +121,26 @@ def test_a_rate_follows_the_latest_tasks_and_ends_with_them():
 def test_a_restart_repeats_the_useful_time_that_no_checkpoint_keeps():
     accounts = {"first": [Account(1, 9_000_000, 1_000_000, saved_us=4_000_000)], "second": [Account(1, 5_000_000)]}
     assert cost_of(accounts, ["first", "second"], ["first"]) == {"useful_s": 9, "repeated_s": 6, "waiting_s": 0}
+    stored = {account_key(bytes.fromhex(JOB), 0, b"node", 0): encode_account(accounts["first"][0])}
+    (start,) = with_costs(SimpleNamespace(kv_scan=lambda *_, cached: stored), [{"job_id": JOB, "restarted": True}])
+    assert start["cost"] == {"useful_s": 4, "repeated_s": 6, "waiting_s": 0}
+
+
+def test_a_stopped_driver_s_tasks_are_cancelled_unless_it_has_still_reported_them():
+    store = TaskStore(lambda: 10)
+    rows = [TaskRow(f"{number:032x}", "f", "f", NORMAL_TASK, RUNNING, 0, JOB) for number in range(3)]
+    store.on_owner_ending(b"owner", rows, 0)
+    fail(store, 0)
+    store.on_report(JOB, b"owner", TaskReport([], 1, finished(1), [], 0, 0, 0, [], [], {}), 1)
+    store.on_owner_gone(JOB, b"owner", 2)
+    states = sorted((int(row.task_id, 16), row.state) for row in store.rows().select(ALL)[0])
+    assert states == [(0, "FAILED"), (1, "FINISHED"), (2, "CANCELLED")]
+
+
+def test_the_runs_of_a_job_that_was_done_again_are_repeated_work_in_the_stream():
+    store = TaskStore(lambda: 10)
+    store.on_report(JOB, b"owner", TaskReport([], 1, finished(1), [], 0, 0, 0, [], [], {}), 9)
+    for redone, expected in (([JOB], {"running": 2, "repeated": 2}), (["0000000b"], {"running": 2})):
+        stream = Stream(0, redone=redone)
+        stream.add_rows(store.rows())
+        assert {key[2]: span.busy_s for key, (span,) in stream.merge()} == expected
