@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from ftray.base.wire.text import visible
+from ftray.base.wire.text import one_line, visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.tables import Rows, console, date_time
 from ftray.gcs.history.costs import duration
@@ -47,7 +47,7 @@ def _show(answer: dict[str, Any]) -> None:
             start_s = job["start_s"]
             end_s = job["end_s"]
             verb = "restarted" if job["restarted"] else "failed"
-            outcome = f"{verb}: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
+            outcome = f"{verb}: {one_line(job['reason'])}" if job["failed"] else OUTCOMES[job["status"]]
             name = f"{job['job_id']} {visible(job['submission_id'] or '', 40)}".strip()
             took = duration(end_s - start_s) if start_s and end_s else ""
             cost = [duration(job["cost"][x]) if job["cost"] else "" for x in ("useful_s", "repeated_s", "waiting_s")]
@@ -124,11 +124,11 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
             return {"events": events[-limit:], "total": len(events)}
         jobs = [{"job_id": job_id, **each} for job_id, each in reversed(outcomes_of_jobs(events).items())]
         listed = {row["job_id"]: row for row in ClusterState(connection).list("jobs", (), LIMIT_MAX)["rows"]}
-        shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
         submitted = submitted_jobs(connection)
-    for job in shown:
-        records = submitted.get(job["job_id"])
-        job["submission_id"] = records and records.submission.submission_id
-        job["restarted"] = bool(records and next_start(records, job["job_id"]))
+        for job in jobs[:limit]:
+            records = submitted.get(job["job_id"])
+            job["submission_id"] = records and records.submission.submission_id
+            job["restarted"] = bool(records and next_start(records, job["job_id"]))
+        shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
     found = incidents(events)
     return {"incidents": found[:limit], "total": len(found), "jobs": shown, "total_jobs": len(jobs)}

@@ -444,7 +444,7 @@ class Raylet:
         server.register(q.ReadLog, logs.on_read)
         server.register(q.AddToHistory, self.history.on_query)
         server.register(q.GetJobCost, self.costs.on_query)
-        server.register(q.StopJobs, self.jobs.on_stop_query)
+        server.register(q.StopJobs, partial(self.jobs.on_stop_query, tasks.before_stop))
         server.register(q.StartDrain, self.drain.on_drain_query)
         server.register(q.WatchDrain, self.drain.on_watch_query)
         server.register(q.GetDrainDeadline, self.drain.on_deadline_query)
@@ -532,7 +532,7 @@ class Raylet:
             from ftray.raylet.admin.archive_feed import ArchiveFeed
 
             tasks = self.task_queries.store
-            feed = ArchiveFeed(self.logs.directory, self.info.head, self.peers, self.utilization, tasks)
+            feed = ArchiveFeed(self.logs.directory, self.info, self.peers, self.utilization, tasks)
             archive = Archive(self.reactor, self.info, tasks, self._task_copies if self.info.head else None)
             self.logs.on_written.subscribe(feed.on_written)
             self.peers.on_joined.subscribe(archive.on_joined)
