@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from msgspec.structs import replace
 from support.plants.cluster_plants import DEFECTS
 
 from chaos.programs import FaultSummary, Program, Shape, judge_progress
@@ -72,7 +73,9 @@ def test_a_delayed_value_that_replaces_a_later_attempts_is_found():
     case = scenario(SAVER, Fault(FaultKind.OUTAGE, "save", 1, 1.0, duration_ms=2_500.0), markets=("", ""))
     defect = DEFECTS["holder_takes_a_lower_rank"]
     assert run_scenario(case).ok
-    assert re.search(defect.symptom, run_scenario(case, defect.plant).message)
+    # In about one of six schedules, the value arrives between a save and the next load.
+    reports = (run_scenario(replace(case, seed=seed), defect.plant) for seed in range(10, 60))
+    assert any(re.search(defect.symptom, report.message) for report in reports)
 
 
 @pytest.mark.parametrize(
