@@ -12,6 +12,7 @@ from pathlib import Path
 from site import addsitedir
 
 import msgspec
+import pathspec  # noqa: F401  Packing imports it late, when a test has taken the installed packages off the path.
 import pytest
 from uv import find_uv_bin
 
@@ -166,6 +167,7 @@ def test_an_editable_installation_of_any_kind_is_sent(
     monkeypatch.setattr(sys, "path", [path for path in sys.path if "site-packages" not in path])
     addsitedir(str(site))
     sys.modules.pop("hook", None)
+    monkeypatch.delitem(sys.modules, "other", raising=False)  # Another test may have imported a module of that name.
     store = Store()
     [folder] = pack_project(store, discover(), {}, ()).folders
     archive = store.archive(folder.uri)
