@@ -181,6 +181,8 @@ class Backpressure:
     def on_unread(self, object_id: bytes) -> None:
         """No task takes this stored result, so the program will read it."""
         result = self.stored.by_id[object_id]
+        if (former := self._unread.get(object_id)) is not None:  # A reconstruction may have another origin.
+            former.remove_unread(object_id)
         pipeline = self._unread[object_id] = self._pipeline_of(Consumer(program_reads=result.origin))
         pipeline.add_unread(object_id, result)
 
