@@ -1,6 +1,6 @@
 # The image for heads and nodes: docker build -t ftray:0.4.0 .
-# Heads, nodes and programs need the same Python minor version: --build-arg PYTHON_VERSION=3.12
-ARG PYTHON_VERSION=3.11
+# Heads, nodes and programs need the same Python minor version: --build-arg PYTHON_VERSION=3.15
+ARG PYTHON_VERSION=3.14
 
 FROM python:${PYTHON_VERSION}-slim-bookworm AS build
 WORKDIR /src

@@ -1,6 +1,6 @@
 # `make` alone prints the targets. Each one sets up what it needs: a virtual environment in $(VENV), with ftray installed
 # from this tree and the versions of its dependencies that .ci/lock names.
-# PYTHON=/path/to/python names the interpreter (3.11 or later); without it `.ci/find-python` looks for one.
+# PYTHON=/path/to/python names the interpreter (3.14 or later); without it `.ci/find-python` looks for one.
 
 VENV ?= .venv
 PYTEST_ARGS ?=
@@ -29,7 +29,7 @@ SERVERS := .providers
 CONDA := .conda
 CONDA_VENV := .venv-conda
 RAY := .venv-ray
-PYTHONS := 3.11 3.12 3.13 3.14 3.15
+PYTHONS := 3.14 3.15
 LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
@@ -40,7 +40,7 @@ AZURITE := .ci/azurite/node_modules
 BIOME := .ci/biome/node_modules
 COMPARISONS := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
-TORCH := torch==2.13.0
+TORCH := torch==2.16.0
 MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 
@@ -286,18 +286,15 @@ $(COMPARISONS)/.installed-bench-memory: pyproject.toml .ci/lock/bench-memory.txt
 	$(call install_locked,bench-memory)
 	@touch $@
 
-# On the oldest Python, whose wheels every oldest version has.
 $(LOWER)/.installed-lower: pyproject.toml .ci/lower_bounds.py
-	$(call make_venv,$(LOWER),.ci/find-python 3.11 2>/dev/null || PYTHON='$(PYTHON)' .ci/find-python)
+	$(call make_venv,$(LOWER),.ci/find-python $(firstword $(PYTHONS)))
 	$(LOWER)/bin/python .ci/lower_bounds.py pyproject.toml > $(LOWER)/constraints.txt
 	$(LOWER)/bin/python $(PIP_INSTALL) -c $(LOWER)/constraints.txt -e '.[test]'
 	@touch $@
 
-# The locked fuzzer has wheels for Python 3.12, 3.13 and 3.14 and no other; it is not built here, which takes clang.
-FUZZ_PYTHON := .ci/find-python 3.13 2>/dev/null || .ci/find-python 3.12 2>/dev/null || .ci/find-python 3.14 2>/dev/null || \
-    { echo "make fuzz needs Python 3.12, 3.13 or 3.14: there is no fuzzer for others" >&2; false; }
+# The fuzzer has no wheel for Python 3.15, and building it takes clang.
 $(FUZZ)/.installed-fuzz: VENV := $(FUZZ)
 $(FUZZ)/.installed-fuzz: pyproject.toml .ci/lock/fuzz.txt .ci/lock/build.txt
-	$(call make_venv,$(FUZZ),$(FUZZ_PYTHON))
+	$(call make_venv,$(FUZZ),.ci/find-python 3.14)
 	$(call install_locked,fuzz)
 	@touch $@

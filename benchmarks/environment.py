@@ -24,7 +24,7 @@ from benchmarks.runner import SOURCE, BenchmarkError, environment_of
 from chaos.harness import machines
 from ftray.raylet.session import scratch
 
-RAY_VERSION = "2.60.0"
+RAY_VERSION = "2.61.0"
 EXTRAS = ("aiohttp_cors", "opencensus")
 """Modules that `ray[default]` has and plain `ray` lacks."""
 PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"

@@ -71,6 +71,6 @@ def _commit() -> str:
     try:
         head = _git("rev-parse", "--short", "HEAD")
         changes = _git("status", "--porcelain", "--", "ftray")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return f"(commit {head}{' and changes' if changes else ''})"

@@ -106,7 +106,7 @@ def cpu_ns(pid: int) -> int:
     try:
         for thread in os.listdir(f"/proc/{pid}/task"):
             total += int(Path(f"/proc/{pid}/task/{thread}/schedstat").read_bytes().split()[0])
-    except (FileNotFoundError, ProcessLookupError):  # gone, or a kernel without schedstat
+    except FileNotFoundError, ProcessLookupError:  # gone, or a kernel without schedstat
         stat = _stat(pid)
         return (int(stat[11]) + int(stat[12])) * _NS_PER_TICK if stat else 0
     return total
@@ -136,7 +136,7 @@ def process_name(pid: int) -> str:
     """The process's name; empty if it is gone."""
     try:
         return Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace").strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 
@@ -144,5 +144,5 @@ def _stat(pid: int) -> list[bytes]:
     """The fields of `/proc/<pid>/stat` from the state on; empty if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []

@@ -68,7 +68,7 @@ class Recorder:
         """Records one measurement: its main figure alone, or all figures."""
         self._write("sample", sample if isinstance(sample, Mapping) else {VALUE: sample})
 
-    def take(self, samples: Generator[float | Sample, None, None]) -> None:
+    def take(self, samples: Generator[float | Sample]) -> None:
         """Records the requested number of samples: at least one, but none that would probably exceed the budget."""
         with closing(samples):
             for _ in range(self._request.count):

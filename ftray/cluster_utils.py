@@ -375,7 +375,7 @@ class Cluster:
             try:
                 with ToolClient(head.ready["raylet_endpoint"], bytes.fromhex(self.token)) as client:
                     tables = client.ask(GetStatus())["gcs"]
-            except (OSError, FtrayError):
+            except OSError, FtrayError:
                 continue
             if tables is None:  # it has reached no leader
                 continue
@@ -473,7 +473,7 @@ class Cluster:
                 try:
                     if self.ask_head(index, timeout_s=1.0)["role"] == "leader":
                         return index
-                except (OSError, FtrayError):
+                except OSError, FtrayError:
                     continue
             if system.monotonic() > deadline:
                 raise ClusterError(f"no leader was elected within {timeout_s:g} s")

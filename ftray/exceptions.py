@@ -16,7 +16,7 @@ import os
 import types
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 from weakref import WeakValueDictionary
 
 CHAOS_VARIABLE = "FTRAY_CHAOS_RUN"
@@ -398,7 +398,7 @@ def _make_dual(error: TaskError, cause: BaseException) -> TaskError:
             if name[:2] != "__" and isinstance(descriptor, types.MemberDescriptorType | types.GetSetDescriptorType):
                 try:
                     descriptor.__set__(dual, descriptor.__get__(cause))
-                except (AttributeError, TypeError):
+                except AttributeError, TypeError:
                     pass  # unset in the cause, or read-only and set by the constructor already
     fields = TaskError._fields(dual)
     fields.update(TaskError._fields(error))
@@ -792,11 +792,10 @@ class GcsUnavailableError(FtrayError, ConnectionError):
 
 # --- misuse ---------------------------------------------------------------------------------------------------------
 
-E = TypeVar("E", bound=Exception)
 _combined: dict[tuple[type, ...], Any] = {}
 
 
-def also(kind: type[E], *others: type[Exception]) -> type[E]:
+def also[E: Exception](kind: type[E], *others: type[Exception]) -> type[E]:
     """A subclass of `kind` that `except` clauses for the `others` catch too: for mistakes that Ray reports as another
     type than ftray. It has the name of `kind`, so tracebacks show the type that is documented."""
     kinds = (kind, *others)

@@ -343,7 +343,7 @@ def has_preload(text: str) -> bool:
 def _decode_or_empty(text: str) -> RuntimeEnv:
     try:
         return decode(text)
-    except (ValueError, TypeError, RuntimeEnvSetupError):
+    except ValueError, TypeError, RuntimeEnvSetupError:
         return RuntimeEnv()
 
 
@@ -508,7 +508,7 @@ def _hook(value: Any) -> Any:
         raise UsageTypeError(f"{what} must be a plain function, not a coroutine function: nothing would await it")
     try:
         signature = inspect.signature(value)
-    except Exception:  # written in C, or with annotations that can't be evaluated, which Python 3.14 does here
+    except Exception:  # written in C, or with annotations that can't be evaluated
         return value  # a wrong signature fails when it is called
     try:
         signature.bind()

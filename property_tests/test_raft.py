@@ -155,6 +155,6 @@ def test_a_planted_fault_is_found(plant: Callable[[pytest.MonkeyPatch], None], m
         for heads in (3, 5):
             try:
                 run(seed * 10 + heads, heads)
-            except (AssertionError, GcsError):
+            except AssertionError, GcsError:
                 return
     pytest.fail(f"{plant.__name__} was not noticed in {PLANTED_SEEDS} seeds")

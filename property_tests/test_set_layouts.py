@@ -1,4 +1,5 @@
 """A set in a state with `checkpoint_every` behaves after a load as the saved one does."""
+
 from __future__ import annotations
 
 import itertools

@@ -178,7 +178,7 @@ def test_any_bytes_to_either_side_are_refused_or_waited_for(chunks: list[bytes])
         try:
             for chunk in chunks:
                 side.receive(chunk)
-        except (AuthenticationError, ProtocolError, ProtocolVersionError):
+        except AuthenticationError, ProtocolError, ProtocolVersionError:
             pass
         assert not side.done
 
@@ -223,7 +223,7 @@ def test_noise_hurts_no_other_link(chunks: list[bytes], authenticated: bool) -> 
             for chunk in chunks:
                 try:
                     peer.send(chunk)
-                except (BrokenPipeError, ConnectionResetError):
+                except BrokenPipeError, ConnectionResetError:
                     break  # cut off already
                 settle(server)
                 check()
@@ -244,7 +244,7 @@ def test_messages_with_flipped_bytes_hurt_no_other_link(sent: list[Any], data: s
                 header[data.draw(st.integers(0, len(header) - 1))] = data.draw(st.integers(0, 255))
                 try:
                     peer.send(encode_frame(bytes(header), 0))
-                except (BrokenPipeError, ConnectionResetError):
+                except BrokenPipeError, ConnectionResetError:
                     break
                 settle(server)
             check()

@@ -31,7 +31,7 @@ def load_small(number: int) -> np.ndarray:
 
 
 def double_block(block: np.ndarray) -> np.ndarray:
-    return block * 2
+    return np.asarray(block * 2)
 
 
 def sum_block(block: np.ndarray) -> float:

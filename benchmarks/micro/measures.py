@@ -60,7 +60,7 @@ SETTLE_S = 0.1
 IDLE_AFTER_S = 2.0
 IDLE_S = 3.0
 
-Samples = Generator[float, None, None]
+Samples = Generator[float]
 
 
 def init_arguments(system_name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:

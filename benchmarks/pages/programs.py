@@ -136,7 +136,7 @@ def open_dashboard(cluster: Cluster, stack: ExitStack) -> Any:
     return page
 
 
-def loads(page: Any, route: str) -> Generator[Sample, None, None]:
+def loads(page: Any, route: str) -> Generator[Sample]:
     """The milliseconds until a page is drawn, and the dashboard's CPU time for it."""
     (server,) = (each for each in psutil.Process().children(recursive=True) if each.name() == "ftray:dashboard")
     while True:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -31,7 +31,6 @@ from chaos.programs.steps import ALWAYS, BOXES, ENDLESS, EVENT_LOOPS, SIZE_MIN, 
 if TYPE_CHECKING:
     from random import Random
 
-T = TypeVar("T")
 
 SMALL_THRESHOLDS = (256, 1 << 10, 4 << 10, 8 << 10, 64 << 10)
 """Sizes at which replies, pages, batches of submissions and frames change their path."""
@@ -49,7 +48,7 @@ FOCUSED_SHARE = 0.35
 AMOUNTS_ONE_IN = 3
 
 
-class Swarm(Generic[T]):
+class Swarm[T]:
     """A random subset of some choices, with random weights around the given ones."""
 
     def __init__(self, rng: Random, weights: Mapping[T, float], *always: T) -> None:

@@ -13,15 +13,12 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Callable, Iterator, Sequence
-from typing import Generic, TypeVar
 
 from chaos.programs.simplifying import simpler_steps
 from chaos.programs.steps import Program
 
-F = TypeVar("F")
 
-
-def shrink(
+def shrink[F](
     program: Program,
     faults: Sequence[F],
     fails: Callable[[Program, Sequence[F]], bool],
@@ -51,7 +48,7 @@ def _chunks(count: int) -> Iterator[int]:
         yield count
 
 
-class _Search(Generic[F]):
+class _Search[F]:
     def __init__(
         self, program: Program, faults: list[F], fails: Callable[[Program, Sequence[F]], bool], budget: int
     ) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import hypothesis
 from hypothesis import strategies as st
@@ -16,13 +15,11 @@ from chaos.programs.drawing import draw_program
 from chaos.programs.simplifying import simpler_steps
 from chaos.programs.steps import Program, Shape
 
-F = TypeVar("F")
-
 UNCHANGED = 1 << 30
 """Nearly all draws up to this number leave a step or fault as it is. Shrinking them towards 0 simplifies it."""
 
 
-def _variant(draw: st.DrawFn, original: F, simpler: Sequence[F]) -> F | None:
+def _variant[F](draw: st.DrawFn, original: F, simpler: Sequence[F]) -> F | None:
     """Draws None, which stands for removal, one of `simpler`, or the original."""
     choice = draw(st.integers(0, UNCHANGED))
     if choice > len(simpler):
@@ -49,7 +46,7 @@ def programs(draw: st.DrawFn, shape: Shape) -> Program:
     return draw(_reduced(draw_program(random.Random(draw(st.integers(0, 1 << 32))), shape)))
 
 
-def minimize(
+def minimize[F](
     program: Program,
     faults: list[F],
     fails: Callable[[Program, list[F]], bool],

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
@@ -267,12 +267,10 @@ def get_runtime_context() -> RuntimeContext:
     return RuntimeContext(core_or_none() or get_core())  # It describes this process: no use of the cluster.
 
 
-A = TypeVar("A")
-
 ASK_TIMEOUT_S = 10.0
 
 
-def ask_node(query: NodeQuery[A]) -> A:
+def ask_node[A](query: NodeQuery[A]) -> A:
     """Sends a query to the local raylet and returns its answer. Raises FtrayError."""
     return query.decode_answer(_exchange(query))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray.base import system
 from ftray.base.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.worker")
 
-R = TypeVar("R")
-
 
 def generator_result(core: Core, task_id: bytes, num_returns: int) -> Any:
     """Builds the return value of a generator task call."""
@@ -35,7 +33,7 @@ def generator_result(core: Core, task_id: bytes, num_returns: int) -> Any:
     return ObjectRefGenerator(core, task_id)
 
 
-class ObjectRefGenerator(Generic[R]):
+class ObjectRefGenerator[R]:
     """Iterates over references to a generator task's items, in order, each as soon as it is available.
 
     Use `for`, or `async for` under asyncio and trio. `ftray.wait` accepts a generator among references; it is ready

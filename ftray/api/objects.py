@@ -6,7 +6,7 @@ Role: argument checks around `owner/shell/objects/access.py`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ftray.api.actor_handles import ActorHandle
 from ftray.api.calls.copies import check_nodes, keep_put
@@ -24,13 +24,12 @@ from ftray.owner.shell.runtime.interrupts import deliver_after_pickling, deliver
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Exactly, Untyped
 
-R = TypeVar("R")
 
 ObjectID = ObjectRef
 """Ray's former name for it."""
 
 
-def put(
+def put[R](
     value: R, *, copies: int | None = None, cached: bool = False, _owner: None = None, _tensor_transport: None = None
 ) -> ObjectRef[R]:
     """Stores a value in the cluster and returns its reference. The stored value is immutable.
@@ -76,9 +75,9 @@ def put(
 @overload
 def get(refs: Untyped, *, timeout: float | None = None, progress: bool | None = None) -> Any: ...
 @overload
-def get(refs: ObjectRef[R], *, timeout: float | None = None, progress: bool | None = None) -> R: ...
+def get[R](refs: ObjectRef[R], *, timeout: float | None = None, progress: bool | None = None) -> R: ...
 @overload
-def get(
+def get[R](
     refs: ObjectRefGenerator[R], *, timeout: float | None = None, progress: bool | None = None
 ) -> ObjectRefGenerator[R]: ...
 @overload
@@ -86,7 +85,7 @@ def get(
     refs: Sequence[Exactly[object]], *, timeout: float | None = None, progress: bool | None = None
 ) -> list[Any]: ...
 @overload
-def get(refs: Sequence[Exactly[R]], *, timeout: float | None = None, progress: bool | None = None) -> list[R]: ...
+def get[R](refs: Sequence[Exactly[R]], *, timeout: float | None = None, progress: bool | None = None) -> list[R]: ...
 @overload
 def get(
     refs: Sequence[ObjectRef[Any] | ObjectRefGenerator[Any]],
@@ -103,7 +102,7 @@ def get(
     return_exceptions: bool,
 ) -> list[Any]: ...
 @overload
-def get(
+def get[R](
     refs: ObjectRef[R], *, timeout: float | None = None, progress: bool | None = None, return_exceptions: bool
 ) -> R | Exception: ...
 @overload
@@ -167,7 +166,7 @@ def get(
 
 
 @overload
-def wait(
+def wait[R](
     refs: Sequence[Exactly[R]],
     *,
     num_returns: int = 1,

@@ -123,7 +123,7 @@ class PlacementGroup(Bundles):
         ref = self.ready()
         try:
             ref._objects.get((ref,), timeout_seconds)
-        except (GetTimeoutError, TaskPlacementGroupRemoved):
+        except GetTimeoutError, TaskPlacementGroupRemoved:
             return False
         return True
 

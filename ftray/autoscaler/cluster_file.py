@@ -11,7 +11,7 @@ import math
 import os
 import re
 from collections.abc import Iterator
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import inspect
@@ -29,8 +29,6 @@ from ftray.exceptions import FtrayError
 from ftray.raylet.memory.logic.victims import STORE_BYTES_MIN
 from ftray.raylet.scheduling.resources import CPU, GPU, MEMORY, parse_resources
 from ftray.raylet.session.spec import SpecError, endpoints_of
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 FILE_BYTES_MAX = 1 << 20
 NODE_TYPES_MAX = 256
@@ -188,7 +186,9 @@ class _Reader:
         )
         return ClusterFile(spec, self._head(top.head))
 
-    def _node_type(self, name: str, table: dict[str, Any], limit: int | None, options: type[T]) -> NodeType:
+    def _node_type[T: msgspec.Struct](
+        self, name: str, table: dict[str, Any], limit: int | None, options: type[T]
+    ) -> NodeType:
         path = ("node_types", name)
         if name.lower() == "head":
             raise error_at(path, "this name is reserved: describe the heads in [head]")
@@ -320,12 +320,16 @@ class _Reader:
 
     # --- tables and values of any type --------------------------------------------------------------------------------
 
-    def _options(self, path: Path, table: dict[str, Any], kind: type[T], also: tuple[str, ...] = ()) -> dict[str, Any]:
+    def _options[T: msgspec.Struct](
+        self, path: Path, table: dict[str, Any], kind: type[T], also: tuple[str, ...] = ()
+    ) -> dict[str, Any]:
         """The given settings, converted. Defaults stay with the provider."""
         converted = msgspec.to_builtins(self._table(path, table, kind, also))
         return {key: converted[key] for key in table if key in converted}
 
-    def _table(self, path: Path, table: dict[str, Any], kind: type[T], also: tuple[str, ...] = ()) -> T:
+    def _table[T: msgspec.Struct](
+        self, path: Path, table: dict[str, Any], kind: type[T], also: tuple[str, ...] = ()
+    ) -> T:
         table = self._resolved(path, table, inspect.type_info(kind), also)
         fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
         values = {key: self._value((*path, key), value, fields[key].type) for key, value in table.items()}

@@ -76,7 +76,7 @@ class NodeLinks(FailsAlone):
             return
         try:
             link = self._reactor.connect(self._endpoints[node_id], ROLE_TOOL, self)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._reactor.call_later(RECONNECT_MS, partial(self._connect, node_id))
             return
         self._links[node_id] = link

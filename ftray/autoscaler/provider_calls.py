@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
@@ -18,7 +17,6 @@ from ftray.raylet.base.services import Services
 
 log = logging.getLogger("ftray.autoscaler")
 
-T = TypeVar("T")
 CreateProvider = Callable[[ClusterSpec, ClusterAccess], Provider]
 
 TIMEOUT_S = 90.0
@@ -34,11 +32,11 @@ class ProviderCalls:
         self._provider: Provider | None = None
         self._threads = trio.CapacityLimiter(THREADS_MAX)
 
-    def start(self, call: Callable[[Provider], T], done: Callable[[T | ProviderError], None]) -> None:
+    def start[T](self, call: Callable[[Provider], T], done: Callable[[T | ProviderError], None]) -> None:
         """`done` runs under the reactor's lock."""
         self._services.start(self._run, call, done)
 
-    async def _run(self, call: Callable[[Provider], T], done: Callable[[T | ProviderError], None]) -> None:
+    async def _run[T](self, call: Callable[[Provider], T], done: Callable[[T | ProviderError], None]) -> None:
         outcome: T | ProviderError = ProviderError(f"the provider did not answer within {TIMEOUT_S:g} s")
         with trio.move_on_after(TIMEOUT_S):
             try:
@@ -53,7 +51,7 @@ class ProviderCalls:
         with self._services.locked():
             done(outcome)
 
-    def _call(self, call: Callable[[Provider], T]) -> T:
+    def _call[T](self, call: Callable[[Provider], T]) -> T:
         if self._provider is None:
             self._provider = self._create()
         return call(self._provider)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -25,8 +24,6 @@ REQUEST_KEY = b"request"
 ORIGIN_KEY = b"origin"
 LAUNCH_PREFIX = b"launch/"
 VERSION = 1
-
-T = TypeVar("T")
 
 
 class StoredSpec(msgspec.Struct, frozen=True):
@@ -77,7 +74,7 @@ def encode(value: msgspec.Struct) -> bytes:
     return bytes([VERSION]) + msgspec.msgpack.encode(value)
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Raises FtrayError."""
     if data[:1] != bytes([VERSION]):
         raise FtrayError("the autoscaler's state was stored by a newer release of ftray: upgrade this machine")

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -49,7 +49,6 @@ from ftray.raylet.base.services import Services
 
 log = logging.getLogger("ftray.autoscaler")
 
-T = TypeVar("T")
 
 STEP_MS, STEP_MS_EACH, STEP_MAX_MS = 10.0, 0.1, 300.0
 """The delay of a step, which grows with the records that it reads."""
@@ -120,7 +119,7 @@ class AutoscalerService:
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
-    def _read(self, key: bytes, kind: type[T]) -> T | None:
+    def _read[T](self, key: bytes, kind: type[T]) -> T | None:
         record = self._replica.state.store.kv.get(kv_key(AUTOSCALER, key))
         return records.decode(record.value, kind) if record is not None else None
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _NOTIFIED = "CANCELLED_AND_NOTIFIED"
 
 
-class NotifyingFuture(Future[T]):
+class NotifyingFuture[T](Future[T]):
     """A future whose cancellation wakes `wait` and `as_completed` at once, not when it would have run."""
 
     def cancel(self) -> bool:

@@ -11,14 +11,12 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from ftray.base.requirements import CREDENTIALS_CHARS_MAX, SECRET_NAME, credential_spans
 from ftray.runtime_env import FOR_NODES, HOOKS_VARIABLE
-
-T = TypeVar("T")
 
 VALUE_CHARS_MIN = 8
 SECRET_CHARS_MIN = 4
@@ -76,7 +74,7 @@ class Mask:
         before = min(offset, self._margin)
         return self.data(read(before + size_bytes + self._margin, offset - before))[before : before + size_bytes]
 
-    def fields(self, record: T) -> T:
+    def fields[T](self, record: T) -> T:
         """A copy of plain data or structs, with all text in `TEXT_FIELDS` masked."""
         texts: list[bytes] = []
 

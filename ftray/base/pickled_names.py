@@ -10,9 +10,6 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 PICKLED_AS = {
     "ftray.base.ids": "ftray.ids",
@@ -48,7 +45,7 @@ PICKLED_AS = {
 _MODULE_OF = {name: module for module, name in PICKLED_AS.items()}
 
 
-def stable_name(definition: T) -> T:
+def stable_name[T](definition: T) -> T:
     """Decorates a function or class that pickles name. Do not rename it."""
     name = PICKLED_AS[definition.__module__]
     sys.modules[name] = sys.modules[definition.__module__]

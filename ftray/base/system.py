@@ -31,7 +31,7 @@ import time
 import typing
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from ftray.base.portability import clocks, platforms
 
@@ -45,7 +45,6 @@ if typing.TYPE_CHECKING or platforms.IS_LINUX:
 else:
     _os, _signal, _socket = map(platforms.WithStandIns, (os, signal, socket))
 
-T = TypeVar("T")
 
 owns_interpreter = True
 """False if this process shares its interpreter with other simulated processes."""
@@ -307,7 +306,7 @@ def mark_process(mark: int) -> None:
     system forbids it."""
     try:
         resource.setrlimit(_RLIMIT_LOCKS, (mark, resource.getrlimit(_RLIMIT_LOCKS)[1]))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
 
 
@@ -322,7 +321,7 @@ def marked_processes(marks: Collection[int]) -> dict[int, int]:
         try:
             if (mark := resource.prlimit(pid, _RLIMIT_LOCKS)[0]) in marks:
                 found[pid] = mark
-        except (OSError, AttributeError):  # It has exited, or is another user's; or this Python lacks the call.
+        except OSError, AttributeError:  # It has exited, or is another user's; or this Python lacks the call.
             continue
     return found
 
@@ -374,7 +373,7 @@ PROCESS_LOCALS: list[Any] = []
 THREAD_LOCALS: list[threading.local] = []
 
 
-def process_local(kind: type[T]) -> T:
+def process_local[T](kind: type[T]) -> T:
     """Creates the one instance of a class that holds per-process state. The simulator gives it other attributes in each
     simulated process, starting from a new `kind()`."""
     state = kind()

@@ -23,7 +23,7 @@ def given_token(environ: Mapping[str, str]) -> str:
     try:
         with open(environ.get(TOKEN_FILE_VARIABLE, ""), encoding="ascii") as file:
             return file.read().strip()
-    except (OSError, ValueError):  # The variable may have been copied from another machine.
+    except OSError, ValueError:  # The variable may have been copied from another machine.
         return ""
 
 

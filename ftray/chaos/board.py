@@ -73,7 +73,7 @@ class Reader:
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        with open(_path(folder, "edition"), "rb") as file:
+        with open(_path(folder, "edition"), "rb", buffering=0) as file:
             self._page = mmap.mmap(file.fileno(), _BYTES, prot=mmap.PROT_READ)
         self._version = bytes(_BYTES)
         self._conditions = Conditions()

@@ -25,7 +25,7 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ftray import VERSION
 from ftray.base.wire.domains import MARKET_LABEL, SPOT
@@ -45,8 +45,6 @@ from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import dir_lock, scratch, signals
 from ftray.raylet.session.machine import usable_cpus
-
-D = TypeVar("D", bound=Driver)
 
 STEP_S = 0.005
 SAMPLE_MS = 100.0
@@ -81,7 +79,7 @@ class InvalidRunError(Exception):
         super().__init__("\n".join([text, *details]))
 
 
-class Engine(ABC, Generic[D]):
+class Engine[D: Driver](ABC):
     """One run. `name` and `command` go into the report. `hooks` run in all cluster processes, like those of `NodeSpec`;
     tests plant defects with them. `against` is the address of an existing cluster to use."""
 

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base.wire.node_queries import GetNode, StartDrain
 from ftray.base.wire.queries import NodeQuery
@@ -31,8 +31,6 @@ from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import signals
-
-A = TypeVar("A")
 
 ASK_S = 2.0
 LEADER_S = 0.3
@@ -111,16 +109,16 @@ class FaultContext:
         drivers = {each.process.pid: f"driver {each.number}" for each in self.drivers if not each.is_gone}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
-    def ask(self, node: NodeProcess, query: NodeQuery[A]) -> A | None:
+    def ask[A](self, node: NodeProcess, query: NodeQuery[A]) -> A | None:
         """A node's reply to a query, or None if it does not answer."""
         if not node.ready or node.pid in self.stopped:
             return None
         try:
             return self.query(node, query, ASK_S)
-        except (OSError, FtrayError, ToolError):
+        except OSError, FtrayError, ToolError:
             return None
 
-    def query(self, node: NodeProcess, query: NodeQuery[A], timeout_s: float) -> A:
+    def query[A](self, node: NodeProcess, query: NodeQuery[A], timeout_s: float) -> A:
         """Queries a node as the CLI does. Raises OSError, FtrayError, ToolError."""
         with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(self.cluster.token), timeout_s=timeout_s) as tool:
             return tool.ask(query)

@@ -91,7 +91,7 @@ def _copies(directories: Sequence[Path], actor_id: bytes) -> list[Copy]:
         try:
             with path.open("rb") as file:
                 copies.append(file_format.parse(actor_id, file.read))
-        except (FileNotFoundError, file_format.DamagedFileError):
+        except FileNotFoundError, file_format.DamagedFileError:
             continue
         except (OSError, ValueError, MemoryError) as error:
             raise BackupError(f"cannot read {path}: {error}") from None

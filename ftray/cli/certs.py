@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,7 +16,7 @@ import click
 
 from ftray.base.wire.text import visible
 from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
-from ftray.cli.options import F, Folder, prints_answer
+from ftray.cli.options import Folder, prints_answer
 from ftray.cli.output import USAGE, Failure, warn
 from ftray.exceptions import TlsError
 
@@ -41,7 +41,7 @@ def command() -> None:
     """
 
 
-def _issuing_options(function: F) -> F:
+def _issuing_options[F: Callable[..., Any]](function: F) -> F:
     options = (
         click.option(
             "--host",

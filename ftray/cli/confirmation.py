@@ -12,7 +12,7 @@ import os
 import select
 import sys
 from collections.abc import Callable
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 import click
 
@@ -26,10 +26,7 @@ _HAS_UNIX_TERMINALS = hasattr(os, "tcgetpgrp")
 """A console of Windows has no background jobs, and `select` cannot watch it."""
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def yes_option(function: F) -> F:
+def yes_option[F: Callable[..., Any]](function: F) -> F:
     """`--yes`. It is not passed to the command: `confirm` reads it."""
     return click.option(
         "-y",

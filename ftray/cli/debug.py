@@ -79,7 +79,7 @@ def _poll(path: str) -> dict[str, Any] | None:
             peer.connect(path)
             about: dict[str, Any] = json.loads(peer.makefile("rb").readline())
             return {**about, "socket": path}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

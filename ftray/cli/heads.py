@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -43,8 +43,6 @@ from ftray.operations.admin.backup import back_up, restore
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.heads import are_members_committed, heads_report, members_of, read_heads
 from ftray.operations.admin.tunnel import Tunnel
-
-A = TypeVar("A")
 
 ASK_TIMEOUT_S = 3.0
 CHANGE_TIMEOUT_S = 20.0
@@ -312,7 +310,7 @@ class _Heads:
         except ClusterNotFoundError as error:
             raise Failure(str(error), exit_code=NOT_FOUND) from None
 
-    def ask(self, head: str, query: NodeQuery[A]) -> A:
+    def ask[A](self, head: str, query: NodeQuery[A]) -> A:
         """Queries the status at an address, or requests a change, with a longer timeout."""
         with self._tunnel.client(head, ASK_TIMEOUT_S if isinstance(query, GetHeadStatus) else CHANGE_TIMEOUT_S) as tool:
             return tool.ask(query)

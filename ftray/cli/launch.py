@@ -166,7 +166,7 @@ def _holder(port: int) -> tuple[str, int | None]:
                 name = process.name()  # a node's process name identifies it
                 command = name if name.startswith("ftray") else " ".join(process.cmdline())[:80]
                 return f"process {connection.pid} ({command})", connection.pid
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         pass
     return "", None
 

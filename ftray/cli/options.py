@@ -11,14 +11,12 @@ import math
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
 from ftray.cli.output import finish
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 Connect = Callable[..., AbstractContextManager["ClusterConnection"]]
 """`find.connect`, with the command's root and address."""
@@ -55,7 +53,7 @@ class Amount(_ParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
             amount = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self.fail(f"{value!r} is not a number", param, ctx)
         if not (math.isfinite(amount) and amount >= 0):
             self.fail(f"{value} is not a number of at least 0", param, ctx)
@@ -100,7 +98,7 @@ def _is_amount(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < math.inf
 
 
-def json_option(function: F) -> F:
+def json_option[F: Callable[..., Any]](function: F) -> F:
     """`--json`, passed as `as_json`."""
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON object and nothing else.")(function)
 
@@ -123,7 +121,7 @@ class Folder(click.Path):
             )
 
 
-def session_root_option(function: F) -> F:
+def session_root_option[F: Callable[..., Any]](function: F) -> F:
     """`--session-root`, passed as `session_root` (None for the default), and `--tls-dir`."""
     return click.option(
         "--session-root",
@@ -133,7 +131,7 @@ def session_root_option(function: F) -> F:
     )(tls_dir_option(function))
 
 
-def tls_dir_option(function: F) -> F:
+def tls_dir_option[F: Callable[..., Any]](function: F) -> F:
     """`--tls-dir`, which sets FTRAY_TLS_DIR for this command and the processes that it starts."""
     return click.option(
         "--tls-dir",
@@ -145,7 +143,7 @@ def tls_dir_option(function: F) -> F:
     )(function)
 
 
-def no_tls_option(function: F) -> F:
+def no_tls_option[F: Callable[..., Any]](function: F) -> F:
     """`--no-tls`, which sets FTRAY_ENCRYPT_LINKS=0 for the nodes that this command starts."""
     return click.option(
         "--no-tls",
@@ -185,7 +183,7 @@ def _export(ctx: click.Context, name: str, value: str) -> None:
     ctx.find_root().call_on_close(restore)
 
 
-def address_option_with(text: str, *variables: str) -> Callable[[F], F]:
+def address_option_with[F: Callable[..., Any]](text: str, *variables: str) -> Callable[[F], F]:
     """`address_option` with another help text. `variables` are read before FTRAY_ADDRESS."""
     names = [*variables, "FTRAY_ADDRESS"]
 
@@ -199,7 +197,7 @@ def address_option_with(text: str, *variables: str) -> Callable[[F], F]:
     return click.option("--address", metavar="ADDRESS", envvar=names, callback=checked, help=text)
 
 
-def address_option(function: F) -> F:
+def address_option[F: Callable[..., Any]](function: F) -> F:
     """`--address`, passed as `address` (None for the newest session). `find.py` resolves it."""
     text = (
         "HOST:PORT of a head, the URL of a dashboard, the folder of a session, or auto.  [default: FTRAY_ADDRESS, or "

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import click
 
-from ftray.cli.options import F, json_option
+from ftray.cli.options import json_option
 
 DEFAULT_SEEDS = range(20)
 
@@ -36,7 +37,7 @@ def fault_numbers(ctx: click.Context, param: click.Parameter, value: str | None)
         raise click.BadParameter(f"{value!r} is not a list of fault numbers, such as 3,7,12") from None
 
 
-def seed_options(command: F) -> F:
+def seed_options[F: Callable[..., Any]](command: F) -> F:
     """Adds `seeds` and `seed`, for `chosen_seeds`."""
     many = "Which seeds to run, both ends included. [0..19]"
     one = "Run one seed, and show its event log or the program's output."
@@ -50,7 +51,7 @@ def chosen_seeds(seeds: range | None, seed: int | None, default: range = DEFAULT
     return range(seed, seed + 1) if seed is not None else default if seeds is None else seeds
 
 
-def run_options(command: F) -> F:
+def run_options[F: Callable[..., Any]](command: F) -> F:
     """Adds the keyword arguments of `sim_batch.run_search`, except those for shrinking."""
     options: list[Callable[[F], F]] = [
         click.option("--twice", is_flag=True, help="Run each seed twice, with other hash seeds; compare traces."),
@@ -63,7 +64,7 @@ def run_options(command: F) -> F:
     return command
 
 
-def batch_options(command: F) -> F:
+def batch_options[F: Callable[..., Any]](command: F) -> F:
     """Adds all keyword arguments of `sim_batch.run_search`."""
     no_shrink = click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs.")
     out = click.option(

@@ -395,7 +395,7 @@ def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
     try:
         with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as journal:
             return next((each for each in endpoints if journal.find(encode(each)) >= 0), None)
-    except (OSError, ValueError):  # The node reports what is wrong with its journal.
+    except OSError, ValueError:  # The node reports what is wrong with its journal.
         return None
 
 

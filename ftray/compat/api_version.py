@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-RAY_VERSION = "2.60.0"
+RAY_VERSION = "2.61.0"

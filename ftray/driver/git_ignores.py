@@ -101,7 +101,7 @@ def _git(folder: str, *arguments: str) -> str | None:
             timeout=GIT_TIMEOUT_S,
             check=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return None if done.stderr else os.fsdecode(done.stdout)
 

@@ -97,7 +97,7 @@ def columns_of(target: Any) -> int:
     """Returns the terminal width; 0 for a file, a pipe or an unknown kind of stream."""
     try:
         return (os.get_terminal_size(target.fileno()).columns or COLUMNS) if target.isatty() else 0
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return 0
 
 
@@ -119,5 +119,5 @@ def write(lines: Iterable[OutputLine], dropped: int, screen: Screen) -> None:
             try:
                 target.write(text)
                 target.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 pass

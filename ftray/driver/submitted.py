@@ -72,7 +72,7 @@ class JobLink(msgspec.Struct, frozen=True):
         try:
             with open(os.environ[JOB_VARIABLE], "rb") as file:
                 link = msgspec.msgpack.decode(file.read(), type=JobLink)
-        except (KeyError, OSError, msgspec.DecodeError):
+        except KeyError, OSError, msgspec.DecodeError:
             return None
         return link if link.cluster_id == cluster_id else None
 

@@ -7,7 +7,7 @@ checkpoints or tracing, attaches itself when it is first needed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray.base import system
 from ftray.base.ids import TASK_ID_BYTES
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.wiring import Execution
-
-T = TypeVar("T")
 
 
 class CheckpointHooks(Protocol):
@@ -123,7 +121,7 @@ class Core(Owner):
         """Answers a CLI query in a session that has no node."""
         raise LocalRayletDiedError("this session has no node")
 
-    def on_cluster(self, function: Callable[..., T], *arguments: object) -> T:
+    def on_cluster[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Calls one of ftray's functions in the process that owns this program's objects, which is this one unless it
         is a client. Not under the lock."""
         return function(*arguments)

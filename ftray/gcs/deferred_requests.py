@@ -10,16 +10,12 @@ with the link. Reaching a revision costs time only for the requests that waited 
 from __future__ import annotations
 
 import heapq
-from typing import Generic, TypeVar
-
-L = TypeVar("L")
-M = TypeVar("M")
 
 DEFERRED_MAX = 10_000
 """Maximum held requests per link."""
 
 
-class DeferredRequests(Generic[L, M]):
+class DeferredRequests[L, M]:
     """A heap of requests, ordered by the revision they need."""
 
     __slots__ = ("_counts", "_heap", "_number")

@@ -243,9 +243,9 @@ class _Probe:
             return
         try:
             self._link = self._reactor.connect(self._probe.endpoint, ROLE_RAYLET, self, on_open=self._on_open)
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             self._answer(Found.REFUSED)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._answer(Found.NOTHING)
 
     def _answer(self, found: Found) -> None:

@@ -25,7 +25,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -54,7 +54,6 @@ NEVER_MS = float("inf")
 ChangeCallback = Callable[[Sequence[Change]], None]
 ReplyCallback = Callable[[Result], None]
 Confirmed = Callable[[bool], None]
-T = TypeVar("T")
 
 
 class ReplicaClosedError(errors.GcsError):
@@ -101,7 +100,7 @@ class Replica(Protocol):
         """Stops the replica. Idempotent."""
 
 
-def subscribe(callbacks: list[T], callback: T) -> Callable[[], None]:
+def subscribe[T](callbacks: list[T], callback: T) -> Callable[[], None]:
     """Adds a callback. Returns a function that removes it."""
     callbacks.append(callback)
     return lambda: callbacks.remove(callback) if callback in callbacks else None
@@ -317,7 +316,7 @@ class SingleReplica:
             for callback in tuple(self._callbacks):
                 self._call(callback, changes)
 
-    def _call(self, callback: Callable[[T], None], argument: T) -> None:
+    def _call[T](self, callback: Callable[[T], None], argument: T) -> None:
         self._busy = True
         try:
             callback(argument)

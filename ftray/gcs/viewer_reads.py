@@ -91,7 +91,7 @@ def shown(rows: Iterable[Change], mask: Mask) -> list[Change]:
             try:
                 (value_of,) = (each for prefix, each in KEYS.items() if row.key.startswith(prefix))
                 content = value_of(row.record)
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except ValueError, LookupError, TypeError, AttributeError:
                 continue
         found.append(row)
         contents.append(content)
@@ -128,5 +128,5 @@ def _values_in(record: KvRecord) -> Iterable[bytes]:
         if record.namespace == HISTORY:
             return msgpack.decode(record.value, type=list[bytes])
         return values_to_hide(msgpack.decode(record.value)["request"]["runtime_env"]["env_vars"])
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return ()

@@ -13,7 +13,6 @@ Rules:
 from __future__ import annotations
 
 from collections import deque
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -22,4 +21,4 @@ class Effect(Struct, frozen=True):
     """Something that the shell must do. `Owner` has one handler for each subclass."""
 
 
-Effects: TypeAlias = deque[Effect]
+type Effects = deque[Effect]

@@ -11,9 +11,9 @@ through the buffer protocol, so its finalizer runs exactly when the last view is
 reused memory costs no page faults. Tensors and Polars frames use a second map (`private_maps.py`).
 
 For a large object, the window is a map of its own, whose pages leave the process's resident size
-with the last view. A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python
-3.13, a descriptor, because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a
-copy instead. Values are immutable, so only the zero-copy saving is lost.
+with the last view. A map costs 6 us and an entry in the kernel's table (65,530 per process by default). Above a limit,
+or when the system refuses a map, the reader gets a copy instead. Values are immutable, so only the zero-copy saving is
+lost.
 
 A client `enter`s the arena. Before it forks or leaves, it locks the objects of its live windows (`arena_locks.py`), so
 that views stay valid without pins. A process that cannot have locks reads copies.
@@ -29,7 +29,6 @@ import errno
 import mmap
 import os
 import re
-import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
@@ -42,7 +41,6 @@ from ftray.store.private_maps import PrivateMap, map_privately, totals
 
 if IS_LINUX:  # Clients on other systems import this module, and never reach these calls.
     import fcntl
-    import resource
 
 # These constants are missing in a Python that was built with an old C library, whatever the system has.
 MFD_CLOEXEC = 1
@@ -213,11 +211,6 @@ class Arena:
         """The descriptor; -1 when closed."""
         self.size_bytes = size_bytes
         self.maps_max = MAPS_MAX
-        if sys.version_info < (3, 13):
-            # Half of the descriptors that the process may have; the others are for sockets and the user's files.
-            descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-            if descriptors != resource.RLIM_INFINITY:
-                self.maps_max = min(MAPS_MAX, descriptors // 2)
         self.readings: dict[Reading, None] = {}
         """One for each live window."""
         self.own_maps: dict[Reading, None] = {}
@@ -257,7 +250,7 @@ class Arena:
         """Takes a client's presence lock."""
         try:
             self.presence = FileLock(self.fd, [presence_range(worker_id, system.getpid())])
-        except (OSError, ImportError):
+        except OSError, ImportError:
             self.shared_bytes_max = self.maps_max = 0
         _entered.add(self)
 
@@ -313,7 +306,7 @@ class Arena:
         assert self._write_map is not None
         try:
             self._write_map.madvise(MADV_POPULATE_WRITE, begin, offset + size - begin)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # before Linux 5.14: then each page is mapped when it is written
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
@@ -364,20 +357,19 @@ class Arena:
     def _map_all(self) -> _SharedMap | None:
         try:
             self._shared = _SharedMap(self.fd, self.size_bytes)
-        except (OSError, ImportError):
+        except OSError, ImportError:
             self.shared_bytes_max = 0
         return self._shared
 
     def _map_one(self, reading: Reading) -> memoryview | None:
-        """A view on a map of its own. None if the process has no descriptors or maps left."""
+        """A view on a map of its own. None if the process has no maps left."""
         if len(self.own_maps) >= self.maps_max:
             return None
         before = reading.offset % mmap.ALLOCATIONGRANULARITY
         offset = reading.offset - before
-        untracked: dict[str, Any] = {"trackfd": False} if sys.version_info >= (3, 13) else {}
         try:
             mapped = _ReadMap(
-                self.fd, before + reading.size, mmap.MAP_SHARED, mmap.PROT_READ, offset=offset, **untracked
+                self.fd, before + reading.size, mmap.MAP_SHARED, mmap.PROT_READ, offset=offset, trackfd=False
             )
         except OSError:
             return None

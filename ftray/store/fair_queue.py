@@ -10,12 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Round-robin queues by client. Operations take constant time, except `drop`: linear in the items dropped."""
 
     __slots__ = ("waiting_bytes", "_by_client", "_length")

@@ -2,7 +2,7 @@
 
 Role: shell. A page that was not written still shows the arena, so a private map keeps a view of its object.
 
-Rejected: Python's `mmap` (before 3.13 each map takes a descriptor, and a model has hundreds of tensors).
+Rejected: Python's `mmap` (it does not tell its address, which tensors and frames are built on).
 """
 
 from __future__ import annotations

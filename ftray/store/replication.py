@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -72,7 +71,7 @@ class Report(Struct, frozen=True):
     """The wait has ended by its deadline, while other nodes might still take a copy."""
 
 
-Effect: TypeAlias = Take | Search | Report
+type Effect = Take | Search | Report
 
 
 class CopySet(Struct, eq=False):

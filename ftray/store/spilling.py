@@ -29,7 +29,6 @@ reason to fail a job); one lane for reads and writes (a restore would wait behin
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -103,14 +102,14 @@ Readable = MemoryLocation | FileLocation | Lost | None
 class CreateAnswer(msgspec.Struct, frozen=True):
     """Effect: the answer to a creation."""
 
-    token: Hashable
+    token: object
     outcome: Outcome
 
 
 class PinAnswer(msgspec.Struct, frozen=True):
     """Effect: the answer to a pin request, in request order. Objects with a location are pinned."""
 
-    token: Hashable
+    token: object
     results: tuple[Readable, ...]
 
 
@@ -137,7 +136,7 @@ Effect = CreateAnswer | PinAnswer | Move | Unlink | AskPinningClients
 
 
 class _Creation(msgspec.Struct, eq=False):
-    token: Hashable
+    token: object
     object_id: bytes
     size: int
     client: bytes
@@ -153,7 +152,7 @@ class _Creation(msgspec.Struct, eq=False):
 class _PinRequest:
     __slots__ = ("client", "dead", "in_place", "left", "results", "token")
 
-    def __init__(self, token: Hashable, client: bytes, count: int, in_place: bool) -> None:
+    def __init__(self, token: object, client: bytes, count: int, in_place: bool) -> None:
         self.token = token
         self.client = client
         self.in_place = in_place
@@ -217,7 +216,7 @@ class SpillingStore:
 
     def create(
         self,
-        token: Hashable,
+        token: object,
         object_id: bytes,
         size: int,
         client: bytes,
@@ -278,7 +277,7 @@ class SpillingStore:
         self.table.free(object_id, owner, only_primary)
         self._wake(object_id)
 
-    def pin(self, token: Hashable, object_ids: tuple[bytes, ...], client: bytes, in_place: bool = False) -> None:
+    def pin(self, token: object, object_ids: tuple[bytes, ...], client: bytes, in_place: bool = False) -> None:
         """Pins objects for a client. A PinAnswer follows when each is readable or known to be missing. `in_place`:
         none is restored."""
         request = _PinRequest(token, client, len(object_ids), in_place)

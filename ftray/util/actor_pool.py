@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any
 
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
@@ -32,15 +32,7 @@ from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.pool_values import pack, unpack
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    V = TypeVar("V", default=Any)  # values have any type unless the pool is annotated
-else:
-    from typing import TypeVar
-
-    V = TypeVar("V")
-Fn = Callable[[Any, V], Any]
+type Fn[V] = Callable[[Any, V], Any]
 
 
 @dataclass(slots=True, eq=False)
@@ -58,7 +50,7 @@ class _Slot:
     """Objects that are not ready."""
 
 
-class ActorPool(Generic[V]):
+class ActorPool[V = Any]:
     """Runs calls on a fixed set of actors, one call per actor at a time. Not thread-safe.
 
     `fn(actor, value)` calls a method of the actor and returns the reference.

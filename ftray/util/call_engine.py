@@ -25,7 +25,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ftray.features.core import Core
 from ftray.owner.shell.objects.arrivals import Arrivals
@@ -33,13 +33,12 @@ from ftray.owner.shell.objects.refs import ObjectRef
 
 log = logging.getLogger("ftray.util")
 
-Request = TypeVar("Request")
 
 ROUND_MAX = 32
 """How many requests or replies are handled in a row, before the other kind gets its turn."""
 
 
-class CallEngine(ABC, Generic[Request]):
+class CallEngine[Request](ABC):
     """The requests in flight, and the work of the engine's thread. The subclass starts that thread, with `serve`."""
 
     def __init__(self, core: Core, arrivals: Arrivals) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
@@ -30,14 +30,13 @@ from ftray.owner.shell.runtime.interrupts import deliver_signals
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Calls, Exactly, Runs
 
-R = TypeVar("R")
 
 DEFAULT_CHUNK_SIZE = 10
 DEFAULT_BACKPRESSURE_SIZE = 100
 
 
 @overload
-def as_completed(
+def as_completed[R](
     refs: Iterable[Exactly[R]],
     *,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
@@ -91,7 +90,7 @@ def as_completed(
 
 
 @overload
-def map_unordered(
+def map_unordered[R](
     fn: Calls[R],
     items: Iterable[Any],
     *,
@@ -103,7 +102,7 @@ def map_unordered(
     fetch_local: bool = True,
 ) -> Completions[R]: ...
 @overload
-def map_unordered(
+def map_unordered[R](
     fn: Runs[Callable[..., R]],
     items: Iterable[Any],
     *,
@@ -156,7 +155,7 @@ def map_unordered(
     return _Mapped(submit, iter(items), backpressure_size, chunk_size, yield_obj_refs, return_exceptions, timeout)
 
 
-class Completions(Iterator[R]):
+class Completions[R](Iterator[R]):
     """The iterator that `as_completed` returns. `close()` releases the remaining results. Not thread-safe."""
 
     def __init__(

@@ -10,15 +10,12 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ftray.features.durable.pickling.entries import Entries
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class DurableDict(MutableMapping[K, V]):
+class DurableDict[K, V](MutableMapping[K, V]):
     """A mapping for the state of a durable actor, whose commits carry only the entries that a call has touched.
 
     It starts with `items` and the keyword arguments, and has the methods and the order of a `dict`.
@@ -102,21 +99,21 @@ class DurableDict(MutableMapping[K, V]):
         return f"{type(self).__name__}({items!r})"
 
 
-class _Keys(KeysView[K]):
+class _Keys[K](KeysView[K]):
     _mapping: DurableDict[K, Any]
 
     def __reversed__(self) -> Iterator[K]:
         return reversed(self._mapping)
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     _mapping: DurableDict[Any, V]
 
     def __reversed__(self) -> Iterator[V]:
         return (self._mapping[key] for key in reversed(self._mapping))
 
 
-class _Items(ItemsView[K, V]):
+class _Items[K, V](ItemsView[K, V]):
     _mapping: DurableDict[K, V]
 
     def __reversed__(self) -> Iterator[tuple[K, V]]:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from concurrent.futures import Executor as BaseExecutor
 from concurrent.futures import Future
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
 from ftray.base.futures import NotifyingFuture
@@ -38,8 +38,6 @@ from ftray.util.processes.inheritance import Start, choose_start, cpu_count, is_
 if TYPE_CHECKING:
     from ftray.util.executor_tasks import Engine
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 SUBMITTED_TOGETHER = 256
 """Workers start on the calls of `map` while it reads the others. Those from a mere iterator, which may be slow, are
@@ -143,7 +141,7 @@ class FtrayExecutor(BaseExecutor):
     def _broken(self) -> str:
         return "" if self._ftray_engine is None else self._ftray_engine.broken
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedules `fn(*args, **kwargs)` and returns its future. Reference arguments are replaced by their values.
 
         Arguments are pickled when the call is dispatched to a worker; a pickling error is set on the future. The
@@ -155,7 +153,7 @@ class FtrayExecutor(BaseExecutor):
         self._ftray_started().add((Call(future, fn, args, kwargs),))
         return future
 
-    def map(
+    def map[T](
         self,
         fn: Callable[..., T],
         *iterables: Iterable[Any],

@@ -12,7 +12,7 @@ import weakref
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures.process import BrokenProcessPool
 from threading import _register_atexit  # type: ignore[attr-defined]
-from typing import Any, TypeAlias
+from typing import Any
 
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
@@ -81,7 +81,7 @@ class MapFuture:
         return fields["value"]
 
 
-AnyFuture: TypeAlias = "Future[Any] | MapFuture"
+type AnyFuture = "Future[Any] | MapFuture"
 
 
 class Call:
@@ -108,7 +108,7 @@ def start(future: AnyFuture) -> bool:
     """Marks a future as running. Returns False if it was cancelled, or completed elsewhere."""
     try:
         return future.set_running_or_notify_cancel()
-    except (RuntimeError, InvalidStateError):
+    except RuntimeError, InvalidStateError:
         return False
 
 

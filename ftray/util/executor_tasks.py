@@ -380,7 +380,7 @@ class Engine(CallEngine[Call]):
         self.core.runtime.reactor.busy_poller.skip_next()  # Spinning would compete with the threads that it has woken.
         try:
             return self._arrivals.wait(timeout_s)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if not self.core.runtime.closed:
                 raise
             return bool(self._arrivals.arrived)  # the sockets were closed during the wait

@@ -20,7 +20,7 @@ class MemmapCopy(np.memmap[Any, Any]):
 
     def __array_finalize__(self, source: Any) -> None:
         super().__array_finalize__(source)
-        self.filename = getattr(source, "filename", None)
+        self.filename = getattr(source, "filename", None)  # type: ignore[misc]
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if not self.flags.writeable:

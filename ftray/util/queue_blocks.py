@@ -20,7 +20,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from itertools import count
 from types import TracebackType
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from ftray.base import system
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted, waits_interruptibly
@@ -29,7 +29,6 @@ from ftray.features.durable.caller.attempts import Attempt
 from ftray.owner.shell.runtime.coroutines import in_thread
 from ftray.util.queue_contents import Taken
 
-T = TypeVar("T")
 REASON_CHARS_MAX = 4_000
 
 
@@ -57,7 +56,7 @@ class _Process:
 _process = system.process_local(_Process)
 
 
-class Block(Generic[T]):
+class Block[T]:
     """The result of `take` or `take_batch`, for one `with` or `async with` statement. `count` is None for `take`."""
 
     __slots__ = ("_attempt", "_count", "_number", "_outer", "_source", "_timeout", "is_repeated")

@@ -290,7 +290,7 @@ class _ActorEnd:
         """Handles one request, if there is one."""
         try:
             message = self._socket.recv(MESSAGE_BYTES_MAX)
-        except (BlockingIOError, ConnectionResetError):  # Linux reports a reset before the requests that precede it.
+        except BlockingIOError, ConnectionResetError:  # Linux reports a reset before the requests that precede it.
             return
         except OSError:
             message = b""

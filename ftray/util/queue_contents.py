@@ -24,19 +24,19 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import repeat
-from typing import Any, TypeAlias
+from typing import Any
 
 UNLIMITED = 1 << 60
 MAX_ATTEMPTS = 5
 """The default number of failed blocks after which an item is set aside."""
 
-Consumer: TypeAlias = tuple[bytes, str]
+type Consumer = tuple[bytes, str]
 """The worker id and the endpoint of a process."""
-Mark: TypeAlias = tuple[int, int, int]
+type Mark = tuple[int, int, int]
 """An item's serial, its number of failed blocks, and the first serial of the batch that it belongs to."""
-Taken: TypeAlias = tuple[list[Any], list[Mark]]
+type Taken = tuple[list[Any], list[Mark]]
 """The items of a block, and their marks."""
-Failure: TypeAlias = tuple[Any, int, str]
+type Failure = tuple[Any, int, str]
 """An item that was set aside, its number of attempts, and the reason why the last one failed."""
 
 _OVERTAKEN: Taken = ([], [])

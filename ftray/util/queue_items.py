@@ -13,13 +13,13 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, TypeAlias
+from typing import Any
 
 from ftray.util.queue_contents import MAX_ATTEMPTS, Consumer, QueueContents
 
 Answer = Callable[[Any], bool]
 """Gives a caller its answer. Returns False if the caller does not accept it."""
-Request: TypeAlias = tuple[Consumer, int, int]
+type Request = tuple[Consumer, int, int]
 """The arguments of `QueueContents.take`."""
 
 

@@ -109,7 +109,7 @@ def run(owner: Owner, execution: Execution, start: WorkerStart) -> None:
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
     try:
         owner.raylet.connect(start.raylet_endpoint, hello)
-    except (ConnectionError, FileNotFoundError):  # the node has died since it started this worker
+    except ConnectionError, FileNotFoundError:  # the node has died since it started this worker
         system.exit_now(1)
     runtime.start_loop(TrioLoop(runtime.reactor))
     block(runtime.reactor, owner.raylet.registered.waiter, None)

@@ -118,7 +118,7 @@ def snapshot(data: bytes) -> None:
     made = s._HEAD.pack(s.MAGIC, version, zlib.crc32(body, zlib.crc32(summed)), len(body)) + body
     try:
         state = GcsState.restore(made, CLUSTER)
-    except (SnapshotError, ClusterMismatchError):
+    except SnapshotError, ClusterMismatchError:
         return
     again = state.snapshot()
     assert GcsState.restore(again, CLUSTER).snapshot() == again

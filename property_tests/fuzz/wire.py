@@ -142,7 +142,7 @@ def messages(data: bytes) -> None:
     elif kind == b"\2":
         try:
             tables, changes = codec.decode_changes(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return
         codec.encode_changes(changes, tables)
     else:
@@ -152,7 +152,7 @@ def messages(data: bytes) -> None:
 def _again(decode: Any, encode: Any, data: bytes) -> None:
     try:
         message = decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return
     said = encode(message)
     assert encode(decode(said)) == said
@@ -299,7 +299,7 @@ def transfers(data: bytes) -> None:
             assert arriving.plan.whole or moving._copies
         else:
             assert arriving.plan.asks != arriving.plan.origin
-    except (OSError, t._UnusableDataError):
+    except OSError, t._UnusableDataError:
         pass
     else:
         raise AssertionError("it waits for something")

@@ -183,7 +183,7 @@ class _Pool:
         """Handles a worker's reply. Returns whether to go on."""
         try:
             what, value = worker.pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return self._died(worker)
         assert worker.seed is not None
         if what == "found":

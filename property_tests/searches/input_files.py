@@ -7,16 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from ftray.base.user_input.files import Document, UserFileError
 
-T = TypeVar("T")
 FILE_BYTES_MAX = 16 << 20
 """More than the largest schedule has in UTF-32."""
 
 
-def read_json(path: Path, parse: Callable[[Document], T], error_type: type[ValueError], kind: str) -> T:
+def read_json[T](path: Path, parse: Callable[[Document], T], error_type: type[ValueError], kind: str) -> T:
     """Parses a file. Raises `error_type` if it is unreadable, too large for `kind` ("a schedule"), or invalid."""
     try:
         with path.open("rb") as file:

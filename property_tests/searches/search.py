@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 SAFETY = "safety"
 LIVENESS = "liveness"
@@ -70,19 +70,15 @@ class Result:
         )
 
 
-R = TypeVar("R", bound=Result)
-R_co = TypeVar("R_co", bound=Result, covariant=True)
-
-
-class Shrinking(Protocol[R_co]):
-    def run(self) -> R_co:
+class Shrinking[R: Result](Protocol):
+    def run(self) -> R:
         """Shrinks until nothing gets smaller or the budget is spent."""
 
-    def result(self) -> R_co:
+    def result(self) -> R:
         """The smallest failure so far, for a run that was interrupted."""
 
 
-class Search(Protocol[R]):
+class Search[R: Result](Protocol):
     """A kind of run with its options. It is pickled for worker processes."""
 
     def run(self, seed: int) -> R: ...
@@ -96,7 +92,7 @@ class Search(Protocol[R]):
         """The files to write into `out` for a failure, and its result with a replay command that names them."""
 
 
-def compared(first: R, second: R) -> R:
+def compared[R: Result](first: R, second: R) -> R:
     """The result of two runs of a seed, the first of which passed. Their logs say where they begin to differ."""
     both = replace(
         first,

@@ -182,7 +182,7 @@ class ForkingPopen(Popen):
             return super().poll()
         try:
             has_ended = read(f"/proc/{self.pid}/stat").rpartition(")")[2].split()[0] in "ZX"
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             has_ended = True
         self._receive_status(10.0 if has_ended else 0.0)  # The exit code follows the exit after a moment.
         return self.returncode

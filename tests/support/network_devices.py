@@ -14,11 +14,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from chaos.harness.machines import enter_network
 
-T = TypeVar("T")
 TUNSETIFF = 0x400454CA
 IFF_TAP = 0x0002
 IFF_NO_PI = 0x1000
@@ -28,7 +26,7 @@ RESPONSE = 0x8580
 NXDOMAIN = 3
 
 
-def in_network(pid: int, function: Callable[[], T]) -> T:
+def in_network[T](pid: int, function: Callable[[], T]) -> T:
     """Calls a function in the network namespace of a process. Sockets that it opens stay in that namespace."""
     with open(f"/proc/{pid}/ns/net", "rb") as namespace, ThreadPoolExecutor(1) as thread:
         thread.submit(enter_network, namespace.fileno()).result()

@@ -110,12 +110,6 @@ def environ_without_settings() -> dict[str, str]:
     return {name: os.environ[name] for name in sorted(names) if not name.startswith("FTRAY_") or name == kept}
 
 
-def environ_where_the_folder_is_gone() -> dict[str, str]:
-    """What Python needs there: from 3.13.0 to 3.13.2 it can't import its own modules, if it looks for others in the
-    current folder."""
-    return {"PYTHONSAFEPATH": "1"} if (3, 13) <= sys.version_info < (3, 13, 3) else {}
-
-
 # --- processes ------------------------------------------------------------------------------------------------------
 
 

@@ -22,7 +22,8 @@ def stamped(value):
     return value, time.time_ns()
 
 def start(**options):
-    place = {"local_mode": True} if os.environ["TEST_CLUSTER"] == "local" else {"address": os.environ["TEST_CLUSTER"]}
+    address = os.environ["TEST_CLUSTER"]
+    place = {"local_mode": True} if address == "local" else {"address": address or None}
     ftray.init(**place, **options)
 
 def show(**refs):
@@ -65,10 +66,24 @@ class Project:
         }  # fmt: skip
         print(json.dumps([str(self.folder), arguments, variables, str(log)]), file=self._drivers.stdin, flush=True)
         assert self._drivers.stdout.readline() == "0\n", log.read_text()
-        shown = json.loads(results.read_text())
+        return self._outcome(log.read_text())
+
+    def run_on_release(self, release: Path) -> Run:
+        """Runs the job in a session of its own, with the package in another folder."""
+        variables = {
+            "PYTHONPATH": str(release), "TEST_CLUSTER": "", "TEST_RESULTS": str(self.folder.with_name("results")),
+            "FTRAY_CHECKPOINT_DIR": str(self.checkpoints), "PYTHONDONTWRITEBYTECODE": "",
+        }  # fmt: skip
+        environ = {**os.environ, **variables}
+        done = subprocess.run([sys.executable, "job.py"], cwd=self.folder, env=environ, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return self._outcome(done.stderr)
+
+    def _outcome(self, log: str) -> Run:
+        shown = json.loads(self.folder.with_name("results").read_text())
         ran = {name for name, (_, stamp) in shown.items() if stamp not in self.stamps}
         self.stamps.update(stamp for _, stamp in shown.values())
-        return Run({name: value for name, (value, _) in shown.items()}, ran, log.read_text())
+        return Run({name: value for name, (value, _) in shown.items()}, ran, log)
 
 
 @contextmanager

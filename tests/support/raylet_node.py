@@ -17,7 +17,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from support.pidfds import pidfd_open
 
@@ -32,7 +32,6 @@ from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 20.0
-T = TypeVar("T", bound=m.Message)
 
 
 def wait_gone(pid: int) -> None:
@@ -132,7 +131,7 @@ class Peer:
                 self.reactor.poll(min(1.0, self.reactor.next_timer_s()))
         return found
 
-    def take(self, kind: type[T], link: Link | None = None) -> tuple[T, bytes]:
+    def take[T: m.Message](self, kind: type[T], link: Link | None = None) -> tuple[T, bytes]:
         """Waits for a message of this kind, and takes it out."""
 
         def find() -> tuple[T, bytes] | None:

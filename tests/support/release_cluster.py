@@ -25,7 +25,7 @@ def extract(commit: str, folder: Path) -> Path:
     """Writes a release's package into a directory, and returns the directory."""
     try:
         archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "ftray"], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs git and a clone whose history has the release at commit {commit}")
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return folder

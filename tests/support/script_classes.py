@@ -51,8 +51,8 @@ class Event(msgspec.Struct, frozen=True, tag=str.lower, tag_field="kind", rename
 class Sale(Event, omit_defaults=True):
     unit_price: int
     notes: list[str] = msgspec.field(default_factory=lambda: [Sale.NOTE], name="N")
-    earlier: "Sale | None" = None
-    order: "Order | None" = None
+    earlier: Sale | None = None
+    order: Order | None = None
     NOTE: typing.ClassVar[str] = "new"
 
     def __post_init__(self):

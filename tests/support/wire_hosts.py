@@ -106,7 +106,7 @@ class RawPeer:
         """What has arrived; empty both when nothing has and at end-of-file."""
         try:
             return self.sock.recv(1 << 20)
-        except (BlockingIOError, ConnectionResetError):
+        except BlockingIOError, ConnectionResetError:
             return b""
 
     def is_cut_off(self) -> bool:

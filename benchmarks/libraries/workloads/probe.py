@@ -17,12 +17,9 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 import ray
-
-T = TypeVar("T")
 
 
 class Probe:
@@ -45,7 +42,7 @@ class Probe:
                 (self.folder / "victim").symlink_to(node)
                 threading.Event().wait()
 
-    def measure(self, work: Callable[[], T]) -> T:
+    def measure[T](self, work: Callable[[], T]) -> T:
         """Runs and times each round. Returns the last result."""
         for _ in range(self.rounds):
             self.begin()

@@ -19,7 +19,7 @@ from ftray.base.wire.task_messages import TaskOptions
 
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
 """Special methods that other code probes for on a handle, or that make no sense as remote calls. (The first one
-computes the class's annotations since Python 3.14.)"""
+computes the class's annotations.)"""
 
 
 class MethodFacts(msgspec.Struct, array_like=True, frozen=True):

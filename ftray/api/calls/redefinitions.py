@@ -6,7 +6,7 @@ each variable, attribute and item is. Each call then compares identities, which 
 Rule: the cost of a call is bounded for each variable. Beyond `ITEMS_MAX` items, only a container's length and a sample
 are compared. An object of a library is not looked into. A notebook also expires all watches at the end of each cell.
 
-Rejected: pickling at each call (ten times the cost of a submission); watchers of dicts (they need C, and Python 3.12).
+Rejected: pickling at each call (ten times the cost of a submission); watchers of dicts (they need C).
 """
 
 from __future__ import annotations

@@ -15,18 +15,11 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, Signature
 from types import FunctionType
 from typing import Any
-
-_UNEVALUATED: dict[str, Any] = {}
-"""The arguments for reading a signature without evaluating it. Since Python 3.14 annotations are evaluated on access,
-and may use names that only type checkers import. These options avoid that evaluation."""
-if sys.version_info >= (3, 14):
-    import annotationlib
-
-    _UNEVALUATED["annotation_format"] = annotationlib.Format.FORWARDREF
 
 
 def signature_of(function: Callable[..., Any]) -> Signature | None:
@@ -37,8 +30,9 @@ def signature_of(function: Callable[..., Any]) -> Signature | None:
                 return signature_of(functools.partial(function.__init__, None))  # type: ignore[misc]
             if isinstance(function, FunctionType):
                 function = _without_overrides(function)
-        return inspect.signature(function, follow_wrapped=False, **_UNEVALUATED)
-    except (ValueError, TypeError):
+        # Annotations may use names that only type checkers import.
+        return inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+    except ValueError, TypeError:
         return None
 
 
@@ -48,7 +42,7 @@ def _without_overrides(function: FunctionType) -> FunctionType:
         function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
     )
     same.__kwdefaults__ = function.__kwdefaults__
-    if sys.version_info >= (3, 14) and function.__annotate__ is not None:
+    if function.__annotate__ is not None:
         same.__annotate__ = function.__annotate__
     else:
         same.__annotations__ = function.__annotations__

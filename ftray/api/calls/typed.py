@@ -31,9 +31,7 @@ if TYPE_CHECKING:
         Iterator,
     )
     from types import CoroutineType
-    from typing import Concatenate, Generic, Literal, Protocol, overload
-
-    from typing_extensions import ParamSpec, TypeVar
+    from typing import Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
 
     from ftray.api.actor import ActorClass
     from ftray.api.actor_handles import ActorHandle

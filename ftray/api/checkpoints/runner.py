@@ -300,7 +300,7 @@ class _Running:
         finally:
             self._tracer.end(self._trace)
 
-    async def _async_items(self, items: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    async def _async_items(self, items: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
         try:
             async with aclosing(items):
                 async for item in items:

@@ -34,7 +34,7 @@ class ApiError(ProviderError):
     def __init__(self, action: str, status: int, body: bytes, retry_after: str | None = None) -> None:
         try:
             said = str(json.loads(body)["message"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             said = body.decode(errors="replace")
         failure, remedy = _classify(status, said)
         seconds = min(float(retry_after), RETRY_AFTER_MAX_S) if retry_after and retry_after.isdecimal() else 0.0

@@ -140,7 +140,7 @@ def _ended(folder: str) -> Iterator[bool]:
     """Whether the machine has ended. If so, it cannot start inside the block."""
     try:
         fd = os.open(os.path.join(folder, _LOCK), os.O_RDONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         yield True
         return
     try:

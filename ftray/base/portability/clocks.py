@@ -41,7 +41,7 @@ def _untravelled_time() -> float:
 def _is_travelling() -> bool:
     try:
         return bool(sys.modules["time_machine"].escape_hatch.is_travelling())
-    except (AttributeError, KeyError):  # Another thread is still importing it, or it is a module of the program.
+    except AttributeError, KeyError:  # Another thread is still importing it, or it is a module of the program.
         return False
 
 

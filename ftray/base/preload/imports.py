@@ -157,7 +157,7 @@ def was_preloaded(package: str) -> bool:
 def file_stamp(path: str | bytes) -> tuple[int, ...]:
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
     if not stat.S_ISREG(status.st_mode):
         return (status.st_ino,)
@@ -350,7 +350,7 @@ class LibraryFinder:
                     names.update(map(package_of, os.listdir(folder or ".")))
                 except NotADirectoryError:  # an archive
                     names.update(self._image.packages)
-                except (OSError, ValueError):
+                except OSError, ValueError:
                     pass
         return names
 

@@ -20,7 +20,7 @@ import enum
 import itertools
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -42,8 +42,6 @@ CODES_MAX = 1_000
 UNSAFE_TRIES = 2
 """More than one, because a variable of the first profile may have made the import unsafe."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 SAMPLE_MS = 100
 """The time between samples. The kernel reports CPU times in steps of 10 ms."""
 SAMPLE_AGE_MAX_MS = 1_000
@@ -384,7 +382,7 @@ class Planner:
             server.wanted.pop(module, None)
 
 
-def _put(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+def _put[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Makes this the newest entry, and drops the oldest beyond the limit."""
     table.pop(key, None)
     table[key] = value

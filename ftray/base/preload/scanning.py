@@ -204,7 +204,7 @@ def _loaded_names(code: CodeType) -> tuple[str, ...]:
     """The names that the code uses. In the body of a module or class, most names are only defined."""
     if code.co_flags & CO_OPTIMIZED:
         return code.co_names
-    shifts = {"LOAD_NAME": 0, "LOAD_METHOD": 0, "LOAD_ATTR": int(sys.version_info >= (3, 12))}
+    shifts = {"LOAD_NAME": 0, "LOAD_ATTR": 1}
     return tuple(code.co_names[number >> shifts[name]] for name, number in _operations(code) if name in shifts)
 
 
@@ -233,31 +233,31 @@ def _writes(code: CodeType) -> Iterator[str]:
             yield str(first.argval)
         elif first.argval in ("setdefault", "pop") and second.opname == "LOAD_CONST":
             yield str(second.argval)
-        elif not _is_read(first, second) and not _is_copied(code, steps, at):
+        elif not _is_read(first, second) and not _is_copied(steps, at):
             yield ANY
 
 
 def _is_read(first: dis.Instruction, second: dis.Instruction) -> bool:
-    if first.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+    if first.opname == "LOAD_ATTR":
         return first.argval in _READERS
     if first.opname in ("BUILD_LIST", "BUILD_SET", "BUILD_MAP"):  # Python 3.15 builds a comprehension's result first.
         return second.opname == "GET_ITER"
-    return first.opname in _READING_STEPS or second.opname == "BINARY_SUBSCR" or second.argrepr == "[]"
+    return first.opname in _READING_STEPS or second.argrepr == "[]"
 
 
-def _is_copied(code: CodeType, steps: list[dis.Instruction], at: int) -> bool:
+def _is_copied(steps: list[dis.Instruction], at: int) -> bool:
     """Whether the value that a step loads is the first argument of `dict`, or is passed to a call that has the keyword
     `env`."""
     before = steps[at - 2 if steps[at].opname == "LOAD_ATTR" else at - 1]
     if before.opname in ("LOAD_GLOBAL", "LOAD_NAME") and before.argval == "dict":
         return True
-    if not steps[at + 1].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL", "LOAD_COMMON", "KW_NAMES")):
+    if not steps[at + 1].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL", "LOAD_COMMON")):
         return False
     for step in steps[at + 1 :]:
-        if step.opname.startswith(("CALL", "PRECALL", "STORE_", "DELETE_")):
+        if step.opname.startswith(("CALL", "STORE_", "DELETE_")):
             return False
-        if step.opname == "KW_NAMES" or (step.opname == "LOAD_CONST" and type(step.argval) is tuple):
-            return "env" in (step.argval if type(step.argval) is tuple else code.co_consts[step.arg or 0])
+        if step.opname == "LOAD_CONST" and type(step.argval) is tuple:
+            return "env" in step.argval
     return False
 
 

@@ -220,7 +220,7 @@ def _attributes_of(kind: type, found: dict[str, Any]) -> dict[str, Any]:
         attributes["__annotations__"] = struct_annotations(kind)
         for name in _OF_STRUCT_SKELETONS:
             attributes.pop(name, None)
-    elif own.get("__annotate_func__") is not None:  # Since Python 3.14, annotations are evaluated on access.
+    elif own.get("__annotate_func__") is not None:  # Annotations are evaluated on access.
         attributes["__annotations__"] = annotations_of(kind)
     return attributes
 
@@ -521,11 +521,6 @@ def make_cached_function(function: Any, size_max: int | None, typed: bool) -> An
     return functools.lru_cache(size_max, typed)(function)
 
 
-def _reduce_cached_property(cached: Any) -> Any:
-    """Omits the lock that it has before Python 3.12."""
-    return functools.cached_property, (cached.func,), {k: v for k, v in vars(cached).items() if k != "lock"}
-
-
 def _reduce_new_type(kind: Any) -> Any:
     if _is_importable(kind):
         return kind.__reduce__()
@@ -544,8 +539,8 @@ def _reduce_type_alias(alias: Any) -> Any:
 
 @stable_name
 def make_type_alias(name: str, value: Any, parameters: tuple[Any, ...]) -> Any:
-    """The equivalent of `type name[parameters] = value` (Python 3.12+)."""
-    kind: Any = getattr(typing, "TypeAliasType")  # noqa: B009
+    """The equivalent of `type name[parameters] = value`."""
+    kind: Any = typing.TypeAliasType
     return kind(name, value, type_params=parameters)
 
 
@@ -573,14 +568,12 @@ def _reduce_weak_dict(weak: Any) -> Any:
 
 TABLE: dict[type, Callable[[Any], Any]] = {
     type(functools.lru_cache(_reduce_weak_dict)): _reduce_cached_function,
-    functools.cached_property: _reduce_cached_property,
     type(dataclasses.MISSING): _reduce_missing,
     typing.NewType: _reduce_new_type,
     typing.ParamSpec: _reduce_type_parameter,
+    typing.TypeAliasType: _reduce_type_alias,
     typing.TypeVarTuple: _reduce_type_parameter,
     weakref.WeakKeyDictionary: _reduce_weak_dict,
     weakref.WeakValueDictionary: _reduce_weak_dict,
 }
 """Reducers for types whose own reducers fail, or give a name that no other process knows."""
-if hasattr(typing, "TypeAliasType"):
-    TABLE[typing.TypeAliasType] = _reduce_type_alias

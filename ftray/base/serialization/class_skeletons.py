@@ -14,6 +14,7 @@ compiled metaclasses (subclasses of torch's and pybind11's classes arrive whole)
 
 from __future__ import annotations
 
+import annotationlib
 import gc
 import inspect
 import sys
@@ -236,12 +237,7 @@ def _outline(kind: Any) -> tuple[Any, ...]:
 
 def struct_annotations(kind: type) -> dict[str, Any]:
     """A struct's own annotations, evaluated if possible, because the receiver lacks the globals that they name."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        own = annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    else:
-        own = inspect.get_annotations(kind)
+    own = annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
     with suppress(Exception):  # Evaluating them runs user code.
         hints = typing.get_type_hints(kind, include_extras=True)
         return {name: hints[name] for name in own}

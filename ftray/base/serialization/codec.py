@@ -361,7 +361,7 @@ def serialize(value: Any, what: str = "value", may_be_compared: bool = False) ->
             items = value.values() if kind is dict else value
             return _serialize_plain(value, may_hold_arrays=not _PLAIN.issuperset(map(type, items)))
         return _serialize_general(value, {} if may_be_compared else None)
-    except (FtrayError, MemoryError):
+    except FtrayError, MemoryError:
         raise
     except Exception as error:
         if raised_by_handler(error):
@@ -388,7 +388,7 @@ def deserialize(
         if payload[0] == PLAIN:
             return load(payload)
         return _load_packed(payload, load)
-    except (FtrayError, MemoryError):
+    except FtrayError, MemoryError:
         raise
     except Exception as error:
         if raised_by_handler(error):
@@ -515,7 +515,7 @@ def serialize_args(
             if payload.size <= inline_bytes_max or not unknown:
                 return ArgsPayload(deps, payload, large)
         return ArgsPayload(deps, _serialize_separately(positional, named, unknown, inline_bytes_max, large), large)
-    except (FtrayError, MemoryError):
+    except FtrayError, MemoryError:
         raise
     except Exception as error:
         if raised_by_handler(error):
@@ -616,7 +616,7 @@ def serialize_function(function: Any, using: tuple[BytesIO, ValuePickler] | None
     whole, function = function, function.value if type(function) is WithReducer else function
     try:
         data = dump_inband(whole, using)
-    except (FtrayError, MemoryError):
+    except FtrayError, MemoryError:
         raise
     except Exception as error:
         if raised_by_handler(error):

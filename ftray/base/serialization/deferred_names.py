@@ -1,16 +1,16 @@
 """Pickles the lazily evaluated names in functions and classes that are sent by value.
 
 Role: shell, called by the pickler.
-- Since Python 3.14, annotations are evaluated on access, and may name something imported only for type checkers or
-  defined later. cloudpickle reads function annotations, so such a function is sent with them as text, as under `from
-  __future__ import annotations`. A dataclass keeps such a name as a `ForwardRef`, which holds its module's globals; it
-  is sent without them.
+- Annotations are evaluated on access, and may name something imported only for type checkers or defined later.
+  cloudpickle reads function annotations, so such a function is sent with them as text, as under `from __future__ import
+  annotations`. A dataclass keeps such a name as a `ForwardRef`, which holds its module's globals; it is sent without
+  them.
 - Since Python 3.15, a global may be an unresolved `lazy import`. The imported object is sent instead.
 """
 
 from __future__ import annotations
 
-import importlib
+import annotationlib
 import types
 import typing
 from collections.abc import Callable
@@ -23,15 +23,9 @@ from ftray.base.pickled_names import stable_name
 def annotations_of(function: FunctionType | type) -> dict[str, Any]:
     """A function's or class's annotations; as text if they can't be evaluated."""
     try:
-        return _evaluated(function)
+        return function.__annotations__
     except Exception:  # evaluating them runs user code
-        library: Any = importlib.import_module("annotationlib")
-        found: dict[str, Any] = library.get_annotations(function, format=library.Format.STRING)
-        return found
-
-
-def _evaluated(function: FunctionType | type) -> dict[str, Any]:
-    return function.__annotations__
+        return annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
 
 
 def with_text(function: Any) -> FunctionType | None:
@@ -39,7 +33,7 @@ def with_text(function: Any) -> FunctionType | None:
     if type(function) is not FunctionType:
         return None
     try:
-        _evaluated(function)
+        _ = function.__annotations__
         return None
     except Exception:
         same = FunctionType(

@@ -263,7 +263,8 @@ def _reduced_parts(value: Any) -> Iterator[Part]:
     reduced = reducer(value) if reducer is not None else value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if not isinstance(reduced, tuple):
         return
-    function, args, state, items, pairs = (*reduced[:5], None, None, None)[:5]
+    function, args, *optional = reduced
+    state, items, pairs = (*optional, None, None, None)[:3]
     yield from _state_parts(state)
     yield from ((f"[{i}]", item) for i, item in enumerate(items or ()))
     for key, item in pairs or ():

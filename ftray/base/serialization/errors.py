@@ -29,7 +29,7 @@ import re
 from collections.abc import Callable
 from itertools import takewhile
 from traceback import FrameSummary, TracebackException
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ftray.base.origins import FTRAY_FOLDER
 from ftray.base.serialization.codec import deserialize, dump_inband, loading_refs
@@ -53,7 +53,6 @@ _LOOPS = r".*/(asyncio|trio)/\w+\.py"
 _BARE_FRAME = r'(?m)^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )'
 """A frame of a traceback without its line of source."""
 
-E = TypeVar("E")
 Link = tuple[str, bytes | None, str, str, str]
 """Relation to the previous link ("cause" or "context"), pickled exception, type name, text, why pickling failed."""
 
@@ -111,7 +110,7 @@ def with_remark(error: object, remark: str) -> object:
         return error  # damaged, which its reader reports
 
 
-def with_origin(error: E, task_id: str) -> E:
+def with_origin[E](error: E, task_id: str) -> E:
     """Notes the task that one of ftray's exceptions, or a payload, came from, unless it already names one."""
     if isinstance(error, FtrayError) and task_id:
         TaskError._fields(error).setdefault(_ORIGIN, task_id)

@@ -54,7 +54,7 @@ def _uses_in(steps: list[Instruction]) -> tuple[Use, ...]:
     for load, second, third in zip(steps, padded[1:], padded[2:]):
         if load.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             is_constant = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and type(second.argval) in (str, int)
-            if is_constant and (third.opname in ("BINARY_SUBSCR", "STORE_SUBSCR") or third.argrepr == "[]"):
+            if is_constant and (third.opname == "STORE_SUBSCR" or third.argrepr == "[]"):
                 uses[load.argval, (True, second.argval)] = None
             else:
                 uses[load.argval, (False, second.argval) if second.opname == "LOAD_ATTR" else None] = None
@@ -82,7 +82,7 @@ def reads_to_fill(code: CodeType, name: str) -> tuple[tuple[Use, ...], frozenset
     steps = [step for each, offset in changes for step in _filling_steps(_steps(each), offset)]
     inner = [each for step in steps if type(step.argval) is CodeType for each in codes_of(step.argval)]
     steps += [step for each in inner for step in _steps(each)]
-    others = frozenset(each.argval for each in steps if each.opname in ("LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD"))
+    others = frozenset(each.argval for each in steps if each.opname in ("LOAD_DEREF", "LOAD_ATTR"))
     return _uses_in(steps), others
 
 
@@ -109,7 +109,7 @@ def _filling_steps(steps: list[Instruction], offset: int) -> list[Instruction]:
 
 
 def _locals_of(step: Instruction) -> tuple[str, ...]:
-    """Since Python 3.13, one instruction may name two."""
+    """One instruction may name two."""
     if "_FAST" not in step.opname:
         return ()
     return step.argval if type(step.argval) is tuple else (step.argval,)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from functools import lru_cache
-from pickle import PickleBuffer
 from typing import Any
 
 
@@ -38,21 +36,6 @@ def view_at(address: int, size_bytes: int, owner: object) -> memoryview:
     memory = _Memory.from_address(address)
     memory.owner = owner
     return memoryview(memory).cast("B")[:size_bytes]
-
-
-def pickle_buffer(buffer: bytes | memoryview) -> PickleBuffer:
-    """Makes a PickleBuffer that does not wrap a memoryview. Before Python 3.12.7, collecting a cycle that holds a
-    memoryview and its PickleBuffer can crash."""
-    if isinstance(buffer, bytes) or not buffer.nbytes:
-        return PickleBuffer(bytes(buffer))
-    memory = _memory_type(buffer.nbytes).from_address(address_of(buffer))
-    memory.owner = buffer
-    return PickleBuffer(memory)
-
-
-@lru_cache(maxsize=256)
-def _memory_type(size_bytes: int) -> Any:
-    return type("Memory", (ctypes.Array,), {"_type_": ctypes.c_ubyte, "_length_": size_bytes})
 
 
 def address_of(buffer: Any) -> int:

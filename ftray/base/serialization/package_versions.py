@@ -222,7 +222,7 @@ def _distributions_in(directory: str) -> dict[str, tuple[str, str]]:
     """Version and metadata folder, by normalized name."""
     try:
         entries = os.listdir(directory)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     found = {}
     for entry in entries:

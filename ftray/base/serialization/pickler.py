@@ -263,7 +263,7 @@ _NULLABLE_DTYPES = frozenset(
 """pandas pickles these with a cache that depends on the process's earlier work, so equal frames would differ."""
 _PANDAS_TYPES = _NULLABLE_DTYPES | {"DatetimeArray", "TimedeltaArray"}
 
-_own_dtypes: dict[tuple[type, Any], Any] = {}
+_own_dtypes: dict[tuple[type, Any, str | None], Any] = {}
 """A private copy of each simple dtype that has been pickled."""
 
 
@@ -274,7 +274,7 @@ def reduce_array(array: Any) -> Any:
     dtype = array.dtype
     if dtype.kind not in "biufcmMO" or getattr(dtype, "metadata", ()) is not None:
         return parts
-    key = type(dtype), dtype
+    key = type(dtype), dtype, getattr(dtype, "str", None)  # numpy counts `M8[s]` and `M8[1000ms]` as equal.
     if (own := _own_dtypes.get(key)) is None:
         own = _own_dtypes.setdefault(key, copy.copy(dtype))
     *others, last = parts  # The last part is the state, or else the arguments.

@@ -16,12 +16,12 @@ from __future__ import annotations
 import ctypes
 from array import array
 from ctypes import CFUNCTYPE, POINTER, PYFUNCTYPE, Structure, addressof, c_char_p, c_int, c_int64, c_void_p, py_object
-from pickle import dumps, loads
+from pickle import PickleBuffer, dumps, loads
 from typing import Any
 
 import polars
 
-from ftray.base.serialization.memory import address_of, pickle_buffer, private_view, view_at
+from ftray.base.serialization.memory import address_of, private_view, view_at
 
 Chunk = tuple[bytes, bytes, int, int, list[Any], list[Any]]
 """Format, field name, rows, nulls, buffers (None: no validity bitmap), and children. Part of the pickled form."""
@@ -143,7 +143,8 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
 
     def bits(index: int) -> int:
         covering = part(index, start // 8, (start % 8 + rows + 7) // 8 if rows else 0)
-        return int.from_bytes(covering, "little") >> start % 8 & (1 << rows) - 1
+        found: int = int.from_bytes(covering, "little") >> start % 8 & (1 << rows) - 1
+        return found
 
     def children(begin: int, count: int) -> list[Chunk]:
         return [
@@ -207,7 +208,7 @@ def _without_unused(chunk: Chunk) -> Chunk:
 
 def picklable(chunk: Chunk) -> Chunk:
     format, name, rows, nulls, buffers, children = chunk
-    wrapped = [None if buffer is None else pickle_buffer(buffer) for buffer in buffers]
+    wrapped = [None if buffer is None else PickleBuffer(buffer) for buffer in buffers]
     return format, name, rows, nulls, wrapped, [picklable(child) for child in children]
 
 

@@ -227,7 +227,7 @@ class _Slot:
     def get(self, key: Any, default: object) -> Any:
         try:
             return self._member.__get__(self._instance)
-        except (AttributeError, ValueError):
+        except AttributeError, ValueError:
             return default
 
     def __setitem__(self, key: Any, value: Any) -> None:

@@ -79,7 +79,7 @@ def _command() -> tuple[str, frozenset[object]]:
     texts = [text for option, text in itertools.pairwise(sys.orig_argv) if option[:1] == "-" and option[-1:] == "c"]
     try:
         program = compile(texts[0], GENERIC_NAMES, "exec", dont_inherit=True)
-    except (IndexError, SyntaxError, ValueError):
+    except IndexError, SyntaxError, ValueError:
         return "", frozenset()
     return texts[0], frozenset(map(_position, codes_of(program)))
 

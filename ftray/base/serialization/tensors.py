@@ -20,6 +20,7 @@ import operator
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from pickle import PickleBuffer
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +28,7 @@ from torch._tensor import _rebuild_from_type_v2
 from torch._utils import _rebuild_tensor_v2
 
 from ftray.base.pickled_names import PICKLED_AS
-from ftray.base.serialization.memory import pickle_buffer, private_view, view_at
+from ftray.base.serialization.memory import private_view, view_at
 from ftray.base.serialization.reductions import PROTOCOL, Call
 
 BUFFER_BYTES_MIN = 4 << 10
@@ -54,7 +55,7 @@ def _pickled_storage(data: memoryview, dtype: Any) -> Call:
 def untyped_storage(data: memoryview) -> Call:
     """Loads as a storage with these bytes."""
     small = data.nbytes < BUFFER_BYTES_MIN
-    return Call(_COPY, data.tobytes()) if small else Call(operator.call, _LOAD, pickle_buffer(data))
+    return Call(_COPY, data.tobytes()) if small else Call(operator.call, _LOAD, PickleBuffer(data))
 
 
 def typed_storage(storage: Call, dtype: Any) -> Call:

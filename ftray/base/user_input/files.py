@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
-T = TypeVar("T")
 Path = tuple[str | int, ...]
 """Keys and indexes that lead from the whole document to a part of it."""
 
@@ -85,7 +84,7 @@ class Document:
     def _parse(self, text: str) -> Any:
         return json.loads(text, object_pairs_hook=_without_duplicates, parse_constant=_refuse_constant)
 
-    def read_as(self, kind: type[T]) -> T:
+    def read_as[T](self, kind: type[T]) -> T:
         """The document as a value of that type, a msgspec struct or a dataclass. Raises UserFileError."""
         _check(self.value, msgspec.inspect.type_info(kind), ())
         try:

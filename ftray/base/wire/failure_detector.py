@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -75,7 +74,7 @@ class Died(Struct, frozen=True):
     why: str
 
 
-Effect: TypeAlias = QueryNode | WatchGcs | RetryConnection | Died
+type Effect = QueryNode | WatchGcs | RetryConnection | Died
 
 
 class _Suspect(Struct, eq=False):

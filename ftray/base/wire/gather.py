@@ -7,19 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeAlias, TypeVar
 
 from ftray.base.wire.reactor import Reactor
 
-K = TypeVar("K")
-A = TypeVar("A")
-
-Cancel: TypeAlias = Callable[[], object]
-Request: TypeAlias = Callable[[Callable[[A], None]], Cancel | None]
+type Cancel = Callable[[], object]
+type Request[A] = Callable[[Callable[[A], None]], Cancel | None]
 """Starts a request, given the function that takes its answer. It may return a function that cancels the request."""
 
 
-def gather(
+def gather[K, A](
     reactor: Reactor, requests: Mapping[K, Request[A]], timeout_ms: float, done: Callable[[dict[K, A]], object]
 ) -> None:
     """Calls `done` once, perhaps at once, with the answers in the order of their arrival.

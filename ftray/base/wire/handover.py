@@ -102,7 +102,7 @@ class Handover:
         if channel is None:
             try:
                 opening = self._reactor.connect(endpoint, ROLE_HANDOVER, self, on_open=self._on_open)
-            except (OSError, ValueError):  # its backlog is full, or its death is not yet detected: the peer redials
+            except OSError, ValueError:  # its backlog is full, or its death is not yet detected: the peer redials
                 self._reactor.drop(link, BUSY)
                 return
             channel = opening.tag = self._channels[link.process] = _Channel()

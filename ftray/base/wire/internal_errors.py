@@ -15,7 +15,6 @@ import logging
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
 
 from ftray.base import system
 
@@ -26,7 +25,7 @@ EXIT_STATUS = 70
 REPORT_PREFIX = "ftray internal error:"
 """Starts the last line of a report, which is among those that the error about a worker's death quotes."""
 
-Policy: TypeAlias = Callable[[str, BaseException], None]
+type Policy = Callable[[str, BaseException], None]
 """Takes what has failed, and the exception."""
 
 

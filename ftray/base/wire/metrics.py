@@ -6,7 +6,7 @@ Role: pure data. The payload of `ReportMetrics` is a list of `Series`.
 from __future__ import annotations
 
 import struct
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -22,8 +22,8 @@ SAMPLES_MAX = 50_000
 METRIC_SAMPLES_MAX = 10_000
 """The most samples of one metric, so that one with too many tag values leaves room for the others."""
 
-Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
-Labels: TypeAlias = tuple[tuple[str, str], ...]
+type Kind = Literal["counter", "gauge", "histogram"]
+type Labels = tuple[tuple[str, str], ...]
 
 
 class Sample(NamedTuple):

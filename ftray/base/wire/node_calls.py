@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ftray.base.wire.handshake import ROLE_TOOL
 from ftray.base.wire.messages import Message, ToolQuery, ToolReply
@@ -16,10 +16,8 @@ from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import FtrayError
 
-A = TypeVar("A")
 
-
-class NodeReply(NamedTuple, Generic[A]):
+class NodeReply[A](NamedTuple):
     """The reply to a query: `error`, or else an answer."""
 
     query: NodeQuery[A]
@@ -66,7 +64,7 @@ class NodeLink:
         self.pending.fail(None, reason, None, "")
 
 
-class NodeCall(Generic[A]):
+class NodeCall[A]:
     """Calls `done` later, never at once. `connect` may return a shared link, for a query that is safe to repeat."""
 
     def __init__(

@@ -7,16 +7,14 @@ another peer is ignored. Sending and timeouts are the caller's.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeAlias, TypeVarTuple
 
 from ftray.base.wire.values import Message
 
-Reply = TypeVarTuple("Reply")
-MakeRequest: TypeAlias = Callable[[int], Message]
+type MakeRequest = Callable[[int], Message]
 """Makes a request with the given number."""
 
 
-class PendingRequests(Generic[*Reply]):
+class PendingRequests[*Reply]:
     """`Reply` are the arguments of the callbacks, which may add and cancel requests."""
 
     def __init__(self) -> None:

@@ -112,7 +112,7 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
             return False
         return all(rule.holds(labels) for rule in self.preferred)
 
-    def without(self, node_ids: Collection[str]) -> "Where":
+    def without(self, node_ids: Collection[str]) -> Where:
         """Returns these constraints with some nodes ruled out by their hexadecimal ids."""
         rule = LabelRule(NODE_ID_LABELS[0], NOT_IN, tuple(node_ids))
         return msgspec.structs.replace(self, hard=(*self.hard, rule))

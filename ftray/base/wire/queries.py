@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, ClassVar, Generic, Protocol, Self, TypeVar, cast
+from typing import Annotated, Any, ClassVar, Protocol, Self, cast
 
 import msgspec
 
@@ -26,13 +26,8 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 Position = Annotated[int, msgspec.Meta(ge=0, le=1 << 59)]
 HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-fA-F]{2})*$")]
 
-A = TypeVar("A")
-Q = TypeVar("Q")
-A_contra = TypeVar("A_contra", contravariant=True)
-Q_co = TypeVar("Q_co", covariant=True)
 
-
-class TypedQuery(msgspec.Struct, Generic[A], omit_defaults=True):
+class TypedQuery[A](msgspec.Struct, omit_defaults=True):
     what: ClassVar[str]
 
     def wire_arguments(self) -> dict[str, Any]:
@@ -57,11 +52,11 @@ class TypedQuery(msgspec.Struct, Generic[A], omit_defaults=True):
         return cast(A, msgspec.json.decode(payload, type=dict[str, Any]))
 
 
-class ProcessQuery(TypedQuery[A]):
+class ProcessQuery[A](TypedQuery[A]):
     """A raylet's query to a driver or worker of its node. It travels as a `ClientQuery`, and gets a JSON object."""
 
 
-class NodeQuery(TypedQuery[A]):
+class NodeQuery[A](TypedQuery[A]):
     """A query to a raylet or a head. It travels as a `ToolQuery`. By default its answer is plain data in JSON."""
 
     changes_node: ClassVar[bool] = False
@@ -90,7 +85,7 @@ class NamedQuery(NodeQuery[Any]):
         return self.arguments
 
 
-class StructQuery(NodeQuery[A]):
+class StructQuery[A](NodeQuery[A]):
     """A `NodeQuery` whose answer is built of structs, and validated by the caller."""
 
     uses_msgpack: ClassVar[bool] = False
@@ -111,13 +106,13 @@ class StructQuery(NodeQuery[A]):
         return msgspec.json.decode(payload, type=cls.answer_type())
 
 
-class Declaration(Protocol[Q_co, A_contra]):
+class Declaration[Q, A](Protocol):
     """The class of a query, seen as the pair of the types that its handler takes and gives."""
 
     @property
     def what(self) -> str: ...
-    def parse(self, arguments: Mapping[str, Any]) -> Q_co: ...
-    def encode_answer(self, answer: A_contra) -> bytes: ...
+    def parse(self, arguments: Mapping[str, Any]) -> Q: ...
+    def encode_answer(self, answer: A) -> bytes: ...
 
 
 class Handlers:
@@ -129,7 +124,7 @@ class Handlers:
     def __contains__(self, what: str) -> bool:
         return what in self._handlers
 
-    def register(self, kind: Declaration[Q, A], handler: Callable[[Q], A]) -> None:
+    def register[Q, A](self, kind: Declaration[Q, A], handler: Callable[[Q], A]) -> None:
         self._handlers[kind.what] = lambda arguments: handler(kind.parse(arguments))
 
     def answer(self, what: str, arguments: Mapping[str, Any]) -> Any:

@@ -227,7 +227,7 @@ class Link:
             sent = self.sock.send(out)
         except BlockingIOError:
             sent = 0
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             self.out.clear()  # The peer's last messages may be unread: the link closes when reading reaches their end.
             self.ahead.clear()
             return
@@ -751,7 +751,7 @@ class Reactor:
             link.refused = True
             self._on_connection_lost(link, str(error))
             return b""
-        except (TlsError, ProtocolError, ProtocolVersionError, AuthenticationError):
+        except TlsError, ProtocolError, ProtocolVersionError, AuthenticationError:
             raise
         except OSError as error:
             self._on_connection_lost(link, f"write failed: {error}")

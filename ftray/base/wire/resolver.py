@@ -118,7 +118,7 @@ class Names:
         try:
             with open(self._shared_path, "rb") as file:
                 return msgspec.json.decode(file.read(), type=dict[str, tuple[str, ...]]).get(host, ())
-        except (OSError, ValueError, msgspec.MsgspecError):
+        except OSError, ValueError, msgspec.MsgspecError:
             return ()
 
     def _save(self) -> None:

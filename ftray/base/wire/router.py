@@ -6,30 +6,25 @@ Role: pure. The owner of a link has one router for each kind of sender.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar, TypeVarTuple
 
 import msgspec
 
 from ftray.base.wire.values import Message
 from ftray.exceptions import ProtocolError
 
-Sender = TypeVarTuple("Sender")
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
 
-
-class Router(Generic[*Sender]):
+class Router[*Sender]:
     """Handlers get the sender before the message; those of a `Router[()]` get none. Errors name it as `senders`."""
 
     def __init__(self, senders: str) -> None:
         self._senders = senders
         self.routes: dict[type[Message], tuple[Callable[..., object], bool]] = {}
 
-    def register(self, kind: type[M], handler: Callable[[*Sender, M], object]) -> None:
+    def register[M: Message](self, kind: type[M], handler: Callable[[*Sender, M], object]) -> None:
         assert kind not in self.routes, f"{kind.__name__} already has a handler"
         self.routes[kind] = handler, False
 
-    def register_with_payload(self, kind: type[M], handler: Callable[[*Sender, M, bytes], object]) -> None:
+    def register_with_payload[M: Message](self, kind: type[M], handler: Callable[[*Sender, M, bytes], object]) -> None:
         assert kind not in self.routes, f"{kind.__name__} already has a handler"
         self.routes[kind] = handler, True
 
@@ -44,7 +39,7 @@ class Router(Generic[*Sender]):
             route[0](*sender, message)
 
 
-def decode_payload(decode: Callable[[bytes], T], message: Message, payload: bytes) -> T:
+def decode_payload[T](decode: Callable[[bytes], T], message: Message, payload: bytes) -> T:
     """Raises ProtocolError, which closes only the sender's link, if one of msgspec's decoders rejects the payload."""
     try:
         return decode(payload)

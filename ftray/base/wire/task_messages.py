@@ -86,7 +86,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
         return common if any(common) else ()
 
     @cached_property
-    def push_type(self) -> "type[UntimedPush]":
+    def push_type(self) -> type[UntimedPush]:
         """The shortest encoding of a `PushTask` that has all of `push_fields`."""
         return PushTask if len(self.push_fields) > _COMMON_PUSH_FIELDS else UntimedPush
 

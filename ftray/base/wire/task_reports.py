@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import compress, islice
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -70,7 +70,6 @@ Counts = Counter[tuple[str, str, str]]
 CountRows = list[tuple[str, str, str, int]]
 _Amount = Annotated[int, msgspec.Meta(gt=-(1 << 52), lt=1 << 52)]
 """A number whose sums still fit MessagePack."""
-T = TypeVar("T")
 QUEUED_IN_ACTOR = "queued in the actor"
 SENT_TO_ACTOR = f"running or {QUEUED_IN_ACTOR}"
 """The reason of a call as its owner knows it."""
@@ -342,7 +341,7 @@ class Selection:
         self.total += len(found)
         self.rows += found[: self.room]
 
-    def add(
+    def add[T](
         self, items: Sequence[T], ids: Iterable[bytes], kinds: Iterable[Hashable], row_of: Callable[[T], TaskRow]
     ) -> None:
         """Adds tasks, building as few rows as it can. Those of one kind have the same function, site and state."""

@@ -190,7 +190,7 @@ def date_of(time_s: float) -> str:
 def _version(path: str) -> object:
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return status.st_ino, status.st_size, status.st_ctime_ns
 
@@ -239,7 +239,7 @@ def _in_memory(text: str) -> Iterator[str]:
             fd = os.memfd_create("ftray-tls")
         else:
             fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         yield ""
         return
     with open(fd, "wb", buffering=0) as file:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base import system
 from ftray.base.config import Config
@@ -21,8 +21,6 @@ from ftray.base.wire.messages import Message, ToolQuery, ToolReply, decode, enco
 from ftray.base.wire.queries import NodeQuery, decode_json
 from ftray.base.wire.tls_setting import tls_dir_of
 from ftray.exceptions import FtrayError, ProtocolError, TlsError
-
-A = TypeVar("A")
 
 
 class ToolError(FtrayError):
@@ -84,7 +82,7 @@ class ToolClient:
             raise
         self._frames: Iterator[tuple[bytes, bytes | bytearray]] = self._decoder.feed(handshake.rest)
 
-    def ask(self, query: NodeQuery[A]) -> A:
+    def ask[A](self, query: NodeQuery[A]) -> A:
         """Sends a query and returns its answer. Raises ToolError, or the constructor's errors."""
         return query.decode_answer(self._exchange(query.what, query.wire_arguments()))
 

@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from signal import SIGINT
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base import system
 
-F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[[int, FrameType | None], Any]
 
 deferred: dict[int, Handler] = {}
@@ -45,13 +44,13 @@ def run_handler(handler: Handler, signum: int, frame: FrameType | None) -> Any:
     return handler(signum, frame)
 
 
-def uninterrupted(function: F) -> F:
+def uninterrupted[F: Callable[..., Any]](function: F) -> F:
     """Marks a short function during which signal handlers and a task's cancellation are deferred."""
     _deferring[function.__code__] = True
     return function
 
 
-def waits_interruptibly(function: F) -> F:
+def waits_interruptibly[F: Callable[..., Any]](function: F) -> F:
     """Marks a function that may wait for long, although an `uninterrupted` one calls it."""
     _deferring[function.__code__] = False
     return function

@@ -26,7 +26,7 @@ class _LinuxWakeup:
         """The write end, if a pipe is used."""
         try:
             self._fd = system.eventfd()
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             self._fd, self._write_fd = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def fileno(self) -> int:

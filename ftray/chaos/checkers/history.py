@@ -21,10 +21,9 @@ import json
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
 
-Value: TypeAlias = bool | int | float | str | tuple["Value", ...] | None
-ProcessId: TypeAlias = int | str
+type Value = bool | int | float | str | tuple["Value", ...] | None
+type ProcessId = int | str
 
 _NEEDED = ("process", "invoked_ms", "completed_ms", "action")
 _FIELDS = (*_NEEDED, "arguments", "result", "failed")

@@ -18,11 +18,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping
 from enum import Enum
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 from ftray.chaos.checkers.history import HistoryError, Operation, Value, frozen
 
-State: TypeAlias = Hashable
+type State = Hashable
 
 
 class _Whole(Enum):

@@ -17,7 +17,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from ftray.chaos.checkers.exactly_once import shown
 from ftray.chaos.checkers.history import HistoryError, Value, counted, frozen
@@ -55,7 +54,7 @@ class Snapshot:
     items: Mapping[Value, Value] = field(default_factory=dict)
 
 
-Told: TypeAlias = Change | Resumed | Snapshot
+type Told = Change | Resumed | Snapshot
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,6 @@ from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TypeAlias
 
 from ftray.chaos.checkers.history import Operation
 from ftray.chaos.checkers.models import ANY, Model, ModelError, State
@@ -56,8 +55,8 @@ class Found:
     memory: Memory = field(default_factory=dict)
 
 
-Configuration: TypeAlias = tuple[int, int, State]
-Memory: TypeAlias = dict[Configuration, list[int]]
+type Configuration = tuple[int, int, State]
+type Memory = dict[Configuration, list[int]]
 """Configurations that were entered: for each one without its unanswered operations, the bitmasks of those used up."""
 
 

@@ -79,7 +79,7 @@ def identifiers(source: bytes) -> list[str]:
             for token in tokenize.tokenize(io.BytesIO(source).readline):
                 if token.type == tokenize.NAME and not keyword.iskeyword(token.string):
                     found.append(token.string)
-        except (tokenize.TokenError, SyntaxError, UnicodeError):
+        except tokenize.TokenError, SyntaxError, UnicodeError:
             pass  # the library has deliberately invalid files
     return found
 

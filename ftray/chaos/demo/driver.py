@@ -104,7 +104,7 @@ class Driver:
                 results = self._serve(ours, once_more)
                 process.wait(EXIT_S)
                 return results
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 if self.kill is None or self.kill.pid != process.pid:
                     raise FtrayError(f"the job's driver ended with exit code {process.wait()}") from None
             finally:

@@ -106,7 +106,7 @@ class _Worker:
             try:
                 first = (self._folder / f"function-{message.function_id.hex()}").read_bytes().partition(b"\n")[0]
                 self._functions[message.function_id] = msgspec.json.decode(first, type=Callee)
-            except (OSError, msgspec.DecodeError):
+            except OSError, msgspec.DecodeError:
                 if not self._unwatched:
                     _append(self._folder / "facts", Fact("unwatched"))
                 self._unwatched = True

@@ -64,7 +64,7 @@ def of_call(name: str, function: object, keywords: Table) -> Failures:
     try:
         parameters = inspect.signature(function).parameters
         added_by_wrapper = inspect.signature(function, follow_wrapped=False).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
     for keyword, (place, value) in keywords.entries.items():

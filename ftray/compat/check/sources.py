@@ -102,7 +102,7 @@ def _notebook_cells(data: bytes) -> dict[int, str | bytes]:
     try:
         cells = enumerate(json.loads(data)["cells"], 1)
         return {number: "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         raise UnreadableError("it is not a valid notebook of format 4: save it again with Jupyter") from None
 
 
@@ -126,7 +126,7 @@ def _parse_python(code: str | bytes) -> ast.Module:
         raise UnreadableError(f"this Python cannot parse it: {error.msg}", max(error.lineno or 0, 0)) from None
     except ValueError as error:
         raise UnreadableError(f"this Python cannot parse it: {error}") from None
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         raise UnreadableError("it is nested too deeply") from None
 
 

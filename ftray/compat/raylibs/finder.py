@@ -176,7 +176,7 @@ class _Loader(SourceFileLoader):
             warnings.warn(warning(library, self._ray.version), stacklevel=1)
         try:
             self._exec(module)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             if not self._is_refused(module, library):
                 raise
 

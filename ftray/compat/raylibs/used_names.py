@@ -81,7 +81,7 @@ def _parse(path: str) -> ast.Module:
         with open(path, "rb") as source, warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return ast.parse(source.read())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return ast.Module([], [])
 
 

@@ -8,7 +8,7 @@ import sys
 
 _FOLDER = os.path.dirname(os.path.abspath(__file__))
 _FTRAY_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(_FOLDER)))
-_OLDEST_PYTHON = (3, 11)
+_OLDEST_PYTHON = (3, 14)
 
 
 def _install():

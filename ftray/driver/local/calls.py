@@ -97,7 +97,7 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
 
 def propagates_directly(error: BaseException) -> bool:
     """Whether an exception must reach the program directly, rather than through `get`."""
-    if isinstance(error, SystemExit):  # From Python 3.14 on, that is how `quit` leaves the debugger.
+    if isinstance(error, SystemExit):  # That is how `quit` leaves the debugger.
         return any(frame.f_globals.get("__name__") == "pdb" for frame, _ in walk_tb(error.__traceback__))
     return isinstance(error, (KeyboardInterrupt, loaded_attribute("bdb", "BdbQuit") or ()))
 

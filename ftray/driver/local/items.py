@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.serialization.codec import serialize
@@ -26,8 +26,6 @@ from ftray.worker.execution.generators import close_quietly
 if TYPE_CHECKING:
     from ftray.driver.local.calls import Call
     from ftray.driver.local.loops import Loop
-
-W = TypeVar("W")
 
 
 class Producer:
@@ -122,7 +120,7 @@ class LoopProducer(Producer):
         while again and not self.over:
             try:
                 self._store(await anext(iterator) if hasattr(iterator, "__anext__") else next(iterator))
-            except (StopIteration, StopAsyncIteration):
+            except StopIteration, StopAsyncIteration:
                 self._end()
             except BaseException as error:
                 self._fail()
@@ -198,7 +196,7 @@ class LocalStreams(LocalPart, StreamManager):
                 if producer.index == before and not producer.over:
                     break
 
-    def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
+    def step[W](self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
         state = record.state
         if state.read == state.arrived and not state.over:
             self.drive([record.head_id])

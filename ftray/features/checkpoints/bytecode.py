@@ -9,7 +9,6 @@ source text (functions from a notebook or `exec` have none).
 from __future__ import annotations
 
 import dis
-import sys
 import weakref
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -20,8 +19,7 @@ from typing import Any, NamedTuple
 
 _FILLERS = frozenset(("NOP", "EXTENDED_ARG", "CACHE"))
 _GLOBAL_READS = frozenset(("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"))
-_ATTRIBUTE_READS = frozenset(("LOAD_ATTR", "LOAD_METHOD"))
-_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_JUMPS = frozenset(dis.hasjump)
 _CONSTANTS = frozenset(dis.hasconst)
 _VARIABLES = frozenset((*dis.haslocal, *dis.hasfree))
 _NAMED = _VARIABLES.union(dis.hasname)
@@ -114,7 +112,7 @@ def _summary(
     for index, step in enumerate(steps):
         if step.opname in _GLOBAL_READS:
             end = index + 1
-            while steps[end].opname in _ATTRIBUTE_READS:
+            while steps[end].opname == "LOAD_ATTR":
                 end += 1
             reads.add(tuple(each.argval for each in steps[index:end]))
         elif step.opname == "IMPORT_NAME":
@@ -141,9 +139,7 @@ def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
     of_variables: list[Use] = []
     for index, step in enumerate(steps):
         is_global = step.opname in _GLOBAL_READS
-        if not is_global and not (
-            "LOAD" in step.opname and step.opname != "LOAD_CLOSURE" and step.opcode in _VARIABLES
-        ):
+        if not is_global and not ("LOAD" in step.opname and step.opcode in _VARIABLES):
             continue
         *before, name = step.argval if type(step.argval) is tuple else (step.argval,)  # some steps do two things
         if not step.opname.startswith("STORE"):
@@ -151,7 +147,7 @@ def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
         chain = [name]
         end = index + 1
         while True:
-            if steps[end].opname in _ATTRIBUTE_READS:
+            if steps[end].opname == "LOAD_ATTR":
                 chain.append(steps[end].argval)
                 end += 1
             elif steps[end].opname == "LOAD_CONST" and type(steps[end].argval) is str and _subscribes(steps[end + 1]):
@@ -159,9 +155,7 @@ def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
                 end += 2
             else:
                 break
-        last = steps[end - 1]
-        null = steps[index - 1] if sys.version_info < (3, 13) else steps[end]
-        called = "NULL" in step.argrepr + last.argrepr or last.opname == "LOAD_METHOD" or null.opname == "PUSH_NULL"
+        called = "NULL" in step.argrepr + steps[end - 1].argrepr or steps[end].opname == "PUSH_NULL"
         if chain[1:][-1:] == ["get"] and _passes_key(steps[end : end + 3]):
             chain.append((steps[end].argval,))
         (of_globals if is_global else of_variables).append(Use(tuple(chain), called))
@@ -173,11 +167,11 @@ def _passes_key(steps: list[dis.Instruction]) -> bool:
     constants = len(list(takewhile(lambda step: step.opname in ("LOAD_CONST", "LOAD_SMALL_INT"), steps)))
     if not 0 < constants < len(steps) or type(steps[0].argval) is not str:
         return False
-    return steps[constants].opname in ("PRECALL", "CALL") and steps[constants].arg == constants
+    return steps[constants].opname == "CALL" and steps[constants].arg == constants
 
 
 def _subscribes(step: dis.Instruction) -> bool:
-    return step.opname == "BINARY_SUBSCR" or (step.opname == "BINARY_OP" and step.argrepr == "[]")
+    return step.opname == "BINARY_OP" and step.argrepr == "[]"
 
 
 def _imported(steps: list[dis.Instruction], variables: list[Use]) -> Iterator[tuple[int, Use]]:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from queue import Empty
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base import system
 from ftray.base.wire.threads import start_thread
@@ -21,7 +21,6 @@ from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.merging import WHOLE_BYTES_MAX, Log
 from ftray.features.checkpoints.storage import Chunks, Stat, Storage
 
-T = TypeVar("T")
 ANSWER_S = 10.0
 """A directory that does not answer for this long is unavailable."""
 BYTES_PER_S_MIN = 128 << 10
@@ -37,14 +36,14 @@ def no_answer(seconds: float) -> TimeoutError:
     return TimeoutError(errno.ETIMEDOUT, f"no answer for {seconds:.0f} s")
 
 
-def _outcome(request: Callable[[], T]) -> T | Exception:
+def _outcome[T](request: Callable[[], T]) -> T | Exception:
     try:
         return request()
     except Exception as error:
         return error
 
 
-def result_of(outcome: T | Exception) -> T:
+def result_of[T](outcome: T | Exception) -> T:
     """Returns the result of a request of `each`, or raises its error."""
     if isinstance(outcome, Exception):
         raise outcome
@@ -64,7 +63,7 @@ class BoundedStorage:
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
 
-    def call(self, request: Callable[[], T], size_bytes: int = 0, limit_s: float = 0.0) -> T:
+    def call[T](self, request: Callable[[], T], size_bytes: int = 0, limit_s: float = 0.0) -> T:
         """A request that transfers much, or has `limit_s`, gets more time while the directory answers others."""
         outcomes: system.SimpleQueue[T | Exception] = system.SimpleQueue()
         _start(lambda: outcomes.put(_outcome(request)))
@@ -76,7 +75,7 @@ class BoundedStorage:
                 del outcome  # The cycle through this frame would keep the request's data.
         return outcome
 
-    def _next(self, outcomes: system.SimpleQueue[T], extra_s: float) -> T:
+    def _next[T](self, outcomes: system.SimpleQueue[T], extra_s: float) -> T:
         started_s = system.monotonic()
         answered = [started_s]
         for tick in range(int((ANSWER_S + extra_s) / (ANSWER_S / 10))):  # Counted, since this process may be suspended.
@@ -93,7 +92,7 @@ class BoundedStorage:
         if isinstance(_outcome(partial(self.storage.stat, _ABSENT)), FileNotFoundError | PermissionError):
             answered.append(system.monotonic())
 
-    def each(
+    def each[T](
         self, request: Callable[[str], T], names: Iterable[str], size_bytes: int = 0
     ) -> Iterator[tuple[str, T | Exception]]:
         """Makes a request for each name, and yields the outcomes as they come. It begins with one at a time, and adds

@@ -226,7 +226,7 @@ class Fingerprinter:
             self._foreign = 0  # Code in a wrapper has globals of its own.
         try:
             encoded = b"@" + combine(*self._parts(value, kind))
-        except (UnstableError, RecursionError, MemoryError):
+        except UnstableError, RecursionError, MemoryError:
             raise
         except Exception as error:
             raise UnstableError(f"a {kind.__qualname__} ({type(error).__name__}: {error})") from None
@@ -384,7 +384,7 @@ class Fingerprinter:
         """What most code never reads, and so must not prevent a hash."""
         try:
             return self._encode(get())
-        except (UnstableError, NameError):
+        except UnstableError, NameError:
             return b"opaque"
 
     def _whole_module(self, module: str) -> bytes:
@@ -418,8 +418,7 @@ class Fingerprinter:
         generated = not isinstance(text, str) or text.startswith(f"{kind.__name__}(")  # from a dataclass's defaults
         found = [self._encode(None if generated else text)]
         found.append(self._optional(lambda: getattr(kind, "__struct_defaults__", None)))
-        if sys.version_info >= (3, 14):
-            found.append(self._optional(lambda: kind.__annotations__))
+        found.append(self._optional(lambda: kind.__annotations__))
         return found
 
     def _method(self, method: Any) -> list[bytes]:

@@ -59,7 +59,7 @@ def imported_by(statement: Import, package: str | None) -> Iterator[tuple[str, b
     """The modules that an import statement may load, and whether each must exist."""
     try:
         name = resolve_name("." * statement.level + statement.module, package)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         yield statement.module or ".", True
         return
     parts = name.split(".")
@@ -106,7 +106,7 @@ class Sources:
         imports: list[tuple[str, bool]] = []
         try:
             tree = ast.parse(data)
-        except (SyntaxError, ValueError):  # an extension module, or one that will fail to load
+        except SyntaxError, ValueError:  # an extension module, or one that will fail to load
             return blake2b(data, digest_size=16).digest(), imports
         package = module if Path(file).stem == "__init__" else module.rpartition(".")[0]
         for node in ast.walk(tree):

@@ -126,7 +126,7 @@ class Outline:
         package = module if is_package else module.rpartition(".")[0]
         try:
             self.statements = [_Reader(module, package, node).statement for node in _split(ast.parse(source).body)]
-        except (SyntaxError, ValueError, RecursionError):
+        except SyntaxError, ValueError, RecursionError:
             self.opaque = blake2b(source, digest_size=16).digest()
         self.bound: dict[str, list[Statement]] = {}
         for statement in self.statements:
@@ -402,7 +402,7 @@ class _Reader(ast.NodeVisitor):
     def visit_ImportFrom(self, node: ast.ImportFrom) -> None:
         try:
             module = resolve_name("." * node.level + (node.module or ""), self._package)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             return
         for alias in node.names:
             reference = (module,) if alias.name == "*" else (module, alias.name)

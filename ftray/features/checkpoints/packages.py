@@ -49,7 +49,7 @@ def read(path: str) -> bytes | None:
                 return file.read()
         except NotADirectoryError:
             return zipimporter(os.path.dirname(path)).get_data(path)
-    except (OSError, ImportError, ValueError):
+    except OSError, ImportError, ValueError:
         return None
 
 

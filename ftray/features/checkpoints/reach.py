@@ -10,7 +10,7 @@ Role: pure. It starts from the names that the task's function uses, and from wha
 
 All others, such as the later stages of a pipeline, do not count. When in doubt, a statement counts.
 
-Rejected: tracing calls (before Python 3.12 that slows every call, and it misses what a cache has answered).
+Rejected: tracing calls (it misses what a cache has answered).
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def _hash_constants(script: str) -> dict[str, bytes]:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python has shown them when it compiled the script.
             constants = constants_in(ast.parse(_read(script)))
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return {}
     return {name: xxh3_128_digest(ascii(value).encode()) for name, value in constants.items()}
 
@@ -181,7 +181,7 @@ class RunRecorder:
                 directory.is_listing_stale = True
                 if not is_running(decode_run(data)):
                     return
-            except (OSError, formats.FormatError):
+            except OSError, formats.FormatError:
                 return
             if not attempt:
                 log.warning("%s is being pruned, so large results wait for that", shown_location(directory.storage))

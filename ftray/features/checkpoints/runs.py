@@ -72,7 +72,7 @@ def decode_run(data: bytes) -> Run:
     formats.check_header(data, RUN_MAGIC)
     try:
         return msgspec.msgpack.decode(formats.content_of(data[HEADER_BYTES:], TITLE_KEY), type=Run)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise FormatError("cannot be decoded") from None
 
 

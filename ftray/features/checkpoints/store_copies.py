@@ -105,7 +105,7 @@ class StoreCopies:
             if self._objects.wait_ready([ref], timeout_s) is not None:
                 return None
             (view,) = self._objects.views_of([stub.copy_id], timeout_s)
-        except (FtrayError, UnreadableError):
+        except FtrayError, UnreadableError:
             return None
         if xxh3_128_digest(view) != stub.large.digest:  # It is from another attempt.
             return None

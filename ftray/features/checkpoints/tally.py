@@ -41,7 +41,7 @@ def decode_profile(content: bytes) -> Profile:
     try:
         (value,) = decode_record(content).values
         return msgspec.msgpack.decode(value if isinstance(value, bytes) else b"", type=Profile)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return Profile({}, unverified=True)
 
 

@@ -195,7 +195,7 @@ class Watcher:
         try:  # The cache knows its source only by size and by the second in which it was written.
             if source is not None and os.stat(path).st_mtime_ns >= os.stat(cache_from_source(path)).st_mtime_ns:
                 return loader.source_to_code(source, path)
-        except (OSError, NotImplementedError):
+        except OSError, NotImplementedError:
             pass
         return None
 
@@ -410,7 +410,7 @@ def _source_of(module: Any, path: str) -> bytes | None:
         return source
     try:
         code = compile(source, path, "exec", dont_inherit=True)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return source  # an extension module
     compiled = {summarize(each).digest for each in codes_of(code)}
     values = list(namespace_of(module).values())

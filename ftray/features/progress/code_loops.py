@@ -80,7 +80,7 @@ def _spans(steps: Sequence[dis.Instruction]) -> dict[int, int]:
     """The last instruction of each loop, by its first."""
     spans = {}
     for step in steps:
-        if step.opname == "PUSH_EXC_INFO" and sys.version_info >= (3, 12):
+        if step.opname == "PUSH_EXC_INFO":
             break  # The exception handlers follow, which jump back without being loops.
         if "JUMP_BACKWARD" in step.opname and "NO_INTERRUPT" not in step.opname:
             spans[step.argval] = step.offset

@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
-T = TypeVar("T")
 Rank = tuple[int, ...]
 ENDED_MAX = 10_000
 SMALL_BYTES = 100 << 10
@@ -50,7 +49,7 @@ class Ended:
         return ticket is not None and rank[: len(ticket)] <= ticket
 
 
-class Saved(Generic[T]):
+class Saved[T]:
     """The value of one call, in parts."""
 
     def __init__(self) -> None:

@@ -100,7 +100,7 @@ def accounts_by_job(stored: Mapping[bytes, bytes]) -> dict[str, list[Account]]:
     for key, value in stored.items():
         try:
             account = _decode(value)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             continue
         if account.version == VERSION:
             jobs.setdefault(key.removeprefix(COSTS)[:JOB_ID_BYTES].hex(), []).append(account)

@@ -70,7 +70,7 @@ def decode_batch(value: bytes | bytearray) -> Batch:
     """An unreadable batch is empty."""
     try:
         batch = _batches.decode(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return Batch(VERSION)
     return batch if batch.version == VERSION else Batch(VERSION)
 
@@ -78,7 +78,7 @@ def decode_batch(value: bytes | bytearray) -> Batch:
 def decode_header(value: bytes) -> Header:
     try:
         return _headers.decode(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return Header(VERSION)
 
 

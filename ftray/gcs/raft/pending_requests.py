@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ftray.gcs.raft.membership import Table
 from ftray.gcs.state.tables import Change, Code, Result
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.gcs")
 
 
-T = TypeVar("T")
 TableChange = Callable[[Table], Table | str]
 
 UNKNOWN = "leadership changed: the outcome is unknown"

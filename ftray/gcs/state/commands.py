@@ -496,7 +496,7 @@ def decode_command(data: bytes | memoryview) -> AnyCommand:
 def _explained(body: memoryview, error: Exception) -> CommandError:
     try:
         plain: Any = msgspec.msgpack.decode(body)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return CommandError(f"a command that is not valid MessagePack ({error})")
     tag = plain[0] if isinstance(plain, list) and plain else None
     if isinstance(tag, int) and tag not in COMMAND_NAMES:

@@ -31,7 +31,7 @@ SUSPECT = "its node is suspect, and its state is held elsewhere"
 def is_durable(actor: ActorRecord) -> bool:
     try:
         return msgspec.msgpack.decode(actor.creation, type=ActorCreation).durable
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return False
 
 

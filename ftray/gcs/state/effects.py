@@ -7,8 +7,6 @@ node).
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from msgspec import Struct
 
 from ftray.base.wire.values import Message
@@ -52,4 +50,4 @@ class Suspect(Struct, frozen=True):
     node_id: bytes
 
 
-Effect: TypeAlias = Submit | ToNode | ReportInfeasible | Probe | Suspect
+type Effect = Submit | ToNode | ReportInfeasible | Probe | Suspect

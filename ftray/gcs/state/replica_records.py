@@ -94,7 +94,7 @@ def newest(records: Iterable[object]) -> ReplicaSet | None:
         return None
     try:
         replicas = msgspec.msgpack.decode(record.value, type=ReplicaSet)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         replicas = None
     if replicas is None or replicas.version != VERSION or replicas.rank != record.key[-RANK_BYTES:]:
         raise UnreadableRecordError(

@@ -7,7 +7,6 @@ Rejected: in-place updates (each reader would need a copy, and a queued change w
 """
 
 import enum
-from typing import TypeAlias
 
 import msgspec
 
@@ -307,7 +306,7 @@ class GroupRecord(msgspec.Struct, array_like=True, frozen=True, tag=6):
     """The actor that created it. If that outlives the job, the group ends with it."""
 
 
-Record: TypeAlias = NodeRecord | JobRecord | ActorRecord | KvRecord | WorkerFailureRecord | GroupRecord
+type Record = NodeRecord | JobRecord | ActorRecord | KvRecord | WorkerFailureRecord | GroupRecord
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True):

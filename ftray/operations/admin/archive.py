@@ -7,7 +7,6 @@ copy counts. A head that does not answer has none.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TypeVar
 
 from ftray.base.wire.archive import LogCopy, SampleCopy
 from ftray.base.wire.node_queries import ListArchivedLogs, ReadArchivedLog, ReadArchivedSamples
@@ -15,8 +14,6 @@ from ftray.base.wire.queries import NodeQuery
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.nodes import serving_endpoint
-
-A = TypeVar("A")
 
 TIMEOUT_S = 2.0
 
@@ -51,7 +48,7 @@ class ArchiveReader:
         copies = sorted((each for answer in answers for each in answer), key=lambda each: len(each.samples))
         return {each.node_id: each for each in copies}
 
-    def _ask(self, query: NodeQuery[A]) -> list[A]:
+    def _ask[A](self, query: NodeQuery[A]) -> list[A]:
         replies = self._connection.ask([(head, query) for head in self._heads], TIMEOUT_S)
         return [reply.answer() for reply in replies if not reply.error]
 

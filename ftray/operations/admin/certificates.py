@@ -208,7 +208,7 @@ def _key(path: str) -> Any:
         return serialization.load_pem_private_key(read_pem(path).encode(), password=None)
     except TypeError:
         raise TlsError(f"the key {path} is encrypted: decrypt it (`openssl pkey`)") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise TlsError(f"{path} holds no usable private key in PEM format") from None
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -52,7 +52,6 @@ MAJORITY_REMEDY = "A majority of the heads must run: `ftray heads list` shows th
 READER_WAIT_S = 0.002
 """How often a thread checks for its reply while another thread drives the reactor."""
 
-A = TypeVar("A")
 
 Tables = dict[Table, dict[bytes, Any]]
 
@@ -329,7 +328,7 @@ class ClusterConnection:
 
     # --- raylets ------------------------------------------------------------------------------------------------------
 
-    def ask(
+    def ask[A](
         self,
         queries: Sequence[tuple[str, NodeQuery[A]]],
         timeout_s: float,

@@ -255,7 +255,7 @@ def cluster_behind(address: str, root: str) -> ClusterAddress:
 def _reason(response: httpx.Response) -> str:
     try:
         return str(response.json()["error"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return visible(response.text, 500)
 
 

@@ -57,7 +57,7 @@ def answering_heads(
     def answers(endpoint: str) -> bool:
         try:
             ToolClient(endpoint, token, ANY_CLUSTER, ROLE_GCS, TIMEOUT_S, tls_dir, connect).close()
-        except (OSError, FtrayError):
+        except OSError, FtrayError:
             return False
         return True
 

@@ -12,7 +12,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ftray.base.wire.head_queries import GetHeadStatus
 from ftray.base.wire.metrics import NODE_FIELDS, PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
@@ -25,8 +25,6 @@ from ftray.operations.admin.autoscaling import read_status
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.metric_families import Family, build
 from ftray.operations.admin.nodes import ClusterView, live_nodes
-
-A = TypeVar("A")
 
 TIMEOUT_S = 3.0
 SAMPLES_SUMMED_MAX, POINTS_MIN = 30_000, 30
@@ -49,7 +47,7 @@ def collect(connection: ClusterConnection) -> list[Family]:
     asked += [(at, GetHeadStatus()) for at in heads]
     replies = {(at, query.what): reply for (at, query), reply in zip(asked, connection.ask(asked, TIMEOUT_S))}
 
-    def answer(endpoint: str, kind: type[NodeQuery[A]]) -> A | None:
+    def answer[A](endpoint: str, kind: type[NodeQuery[A]]) -> A | None:
         reply = replies[endpoint, kind.what]
         return None if reply.error else kind.decode_answer(reply.payload or b"")
 

@@ -12,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ftray.base import system
 from ftray.base.wire import node_queries as q
@@ -22,8 +22,6 @@ from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.wait_queries import FactsWanted
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
-
-A = TypeVar("A")
 
 RELAY_AFTER_S = 0.25
 QUERIES_AT_ONCE = 128
@@ -67,7 +65,7 @@ class KeptLinks:
             self._links.pop(endpoint).close("the link is idle")
 
 
-class _Query(Generic[A]):
+class _Query[A]:
     """One query to a raylet: a direct call, and a call through a head if the direct link does not open at once."""
 
     def __init__(
@@ -121,7 +119,7 @@ class _Query(Generic[A]):
             self._relayed.cancel()
 
 
-def query_nodes(
+def query_nodes[A](
     gcs: GcsClient,
     wait: Callable[[Callable[[], bool], float], None],
     queries: Sequence[tuple[str, NodeQuery[A]]],

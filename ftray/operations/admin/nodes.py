@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from ftray.base.wire.queries import NodeQuery
 from ftray.exceptions import FtrayError, GcsUnavailableError
@@ -16,15 +16,13 @@ from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.operations.admin.connection import ClusterConnection, Tables
 
-A = TypeVar("A")
-
 HEADS_WAIT_S = 3.0
 """How long to wait for a head before settling for the local node."""
 SHARING_NODES_MIN = 32
 SHARE_MIN = 4
 
 
-Answers: TypeAlias = list[tuple[NodeRecord, A]]
+type Answers[A] = list[tuple[NodeRecord, A]]
 
 
 @dataclass(slots=True)
@@ -59,7 +57,7 @@ class ClusterView:
         session = self.connection.address.session or {}
         return str(session["raylet_endpoint"]) if node.node_id.hex() == session.get("node_id") else node.endpoint
 
-    def ask(
+    def ask[A](
         self,
         query: NodeQuery[A] | Callable[[NodeRecord], NodeQuery[A]],
         is_abandoned: Callable[[], bool] | None = None,
@@ -77,7 +75,7 @@ class ClusterView:
                 self.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": error})
         return answers
 
-    def ask_first(
+    def ask_first[A](
         self,
         query_for: Callable[[int], NodeQuery[A]],
         node_limit: int,
@@ -102,7 +100,7 @@ class ClusterView:
         again = replace(self, nodes=[*cut.values()]).ask(query_for(node_limit))
         return [each for each in answers if each[0].node_id not in cut] + again
 
-    def ask_some(self, query: NodeQuery[A] | Callable[[NodeRecord], NodeQuery[A]]) -> Answers[A]:
+    def ask_some[A](self, query: NodeQuery[A] | Callable[[NodeRecord], NodeQuery[A]]) -> Answers[A]:
         """Like `ask`, but raises FtrayError if no node answers."""
         answers = self.ask(query)
         if not answers:

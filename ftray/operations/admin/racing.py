@@ -8,17 +8,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 
 class Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=Closable)
-
-
-def in_thread(attempt: Callable[[], C]) -> Future[C]:
+def in_thread[C: Closable](attempt: Callable[[], C]) -> Future[C]:
     future: Future[C] = Future()
 
     def run() -> None:
@@ -31,12 +28,12 @@ def in_thread(attempt: Callable[[], C]) -> Future[C]:
     return future
 
 
-def abandon(future: Future[C]) -> None:
+def abandon[C: Closable](future: Future[C]) -> None:
     """Closes the result, now or when it comes."""
     future.add_done_callback(lambda done: done.exception() or done.result().close())
 
 
-def first_of(attempts: Sequence[Callable[[], C]], head_start_s: float) -> C:
+def first_of[C: Closable](attempts: Sequence[Callable[[], C]], head_start_s: float) -> C:
     """Returns the first result. Each attempt begins when an earlier one has failed, or after `head_start_s`.
 
     Raises an ExceptionGroup with the errors of all attempts, in their order.

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -74,7 +74,6 @@ _TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
 _SHORT_ID = re.compile(r"[0-9a-f]{6,31}|[0-9a-f]+\.\.[0-9a-f]+")
 JOB_ID = re.compile("[0-9a-fA-F]{8}")
 
-A = TypeVar("A")
 Rows = list[Row]
 Words = tuple[str, ...]
 _END_EVENTS = {
@@ -280,7 +279,7 @@ class ClusterState:
             rows.cluster_event(index, event) for index, event in reversed(events)
         ]
 
-    def _of_nodes(self, query: NodeQuery[A], rows_in: Callable[[A], Rows]) -> tuple[ClusterView, Rows]:
+    def _of_nodes[A](self, query: NodeQuery[A], rows_in: Callable[[A], Rows]) -> tuple[ClusterView, Rows]:
         view = self._view()
         answers = view.ask(query)
         return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in rows_in(answer)]

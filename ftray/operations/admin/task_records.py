@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -19,8 +19,6 @@ from ftray.base.wire.task_records import Copy
 from ftray.base.wire.text import counted
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.nodes import Answers, ClusterView, live_nodes
-
-A = TypeVar("A")
 
 
 def find_copies(view: ClusterView, job_ids: Sequence[str], with_dropped: bool) -> dict[bytes, list[Copy]]:
@@ -42,7 +40,7 @@ def find_copies(view: ClusterView, job_ids: Sequence[str], with_dropped: bool) -
     return copies
 
 
-def ask_copies(view: ClusterView, query: NodeQuery[A], copies: dict[bytes, list[Copy]]) -> Answers[A]:
+def ask_copies[A](view: ClusterView, query: NodeQuery[A], copies: dict[bytes, list[Copy]]) -> Answers[A]:
     """Asks the heads a query that has the field `copies`."""
     heads = replace(view, nodes=[node for node in view.nodes if node.node_id in copies])
     return heads.ask(lambda head: msgspec.structs.replace(cast(Any, query), copies=copies[head.node_id]))

@@ -100,7 +100,7 @@ class Tunnel:
         client = ToolClient(node, self._keyring.read, ANY_CLUSTER, ROLE_FORWARD, timeout_s, self._tls_dir, connect)
         try:
             has_arrived = client.ask(request)
-        except (OSError, FtrayError):
+        except OSError, FtrayError:
             client.close()
             raise
         return client.plain_socket(), has_arrived

@@ -9,7 +9,7 @@ import enum
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -17,8 +17,6 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 
 from ftray.exceptions import FtrayError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Access(enum.Enum):
@@ -31,17 +29,17 @@ class Access(enum.Enum):
     PUBLIC = enum.auto()
 
 
-def access(level: Access) -> Callable[[F], F]:
+def access[F: Callable[..., Any]](level: Access) -> Callable[[F], F]:
     """Marks an endpoint as open to more clients than the API."""
     return _mark("access", level)
 
 
-def body_limit(size_bytes: int) -> Callable[[F], F]:
+def body_limit[F: Callable[..., Any]](size_bytes: int) -> Callable[[F], F]:
     """Sets the largest request body of an endpoint."""
     return _mark("body_bytes_max", size_bytes)
 
 
-def _mark(name: str, value: object) -> Callable[[F], F]:
+def _mark[F: Callable[..., Any]](name: str, value: object) -> Callable[[F], F]:
     def mark(endpoint: F) -> F:
         setattr(endpoint, name, value)
         return endpoint

@@ -38,7 +38,7 @@ class SealedRequests:
         exchange = _Exchange(Opener([each.hex() for each in self._keyring.read().with_viewers()]), outer)
         try:
             head = await exchange.read_head()
-        except (ValueError, HTTPException, trio.TooSlowError):
+        except ValueError, HTTPException, trio.TooSlowError:
             headers = {"www-authenticate": sealing.SEALED}
             refusal = error_reply(401, "the request is not sealed with this cluster's token", headers)
             return await refusal(scope, outer.receive, outer.send)

@@ -248,7 +248,7 @@ class _Uploader:
 def _user() -> str | None:
     try:
         return shown(getpass.getuser())
-    except (ImportError, KeyError, OSError):  # A container may run under an id that has no name.
+    except ImportError, KeyError, OSError:  # A container may run under an id that has no name.
         return None
 
 

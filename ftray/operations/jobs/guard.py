@@ -34,7 +34,7 @@ def signal_descendants(signum: int) -> None:
         try:
             with open(f"/proc/{name}/stat", "rb") as file:
                 children.setdefault(int(file.read().rpartition(b")")[2].split()[1]), []).append(int(name))
-        except (OSError, IndexError):
+        except OSError, IndexError:
             continue  # It has exited.
     ahead = children.pop(os.getpid(), [])
     for pid in ahead:

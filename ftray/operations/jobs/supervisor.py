@@ -22,7 +22,7 @@ import time
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
@@ -48,7 +48,6 @@ from ftray.runtime_env import decode
 if TYPE_CHECKING:
     from ftray.features.core import Core
 
-T = TypeVar("T")
 
 NODE_CHECK_S = 30.0
 KILLED_WAIT_S = 0.5
@@ -144,7 +143,7 @@ class _Supervision:
             outcome = self._attempt(job)
         self._retry_until_leader(partial(self._table.finish, submission, outcome))
 
-    def _retry_until_leader(self, call: Callable[[], T]) -> T:
+    def _retry_until_leader[T](self, call: Callable[[], T]) -> T:
         """Repeats an idempotent request until the GCS has a leader."""
         while True:
             self._connection.suggest_heads(tuple(self._gcs.endpoints))

@@ -77,7 +77,7 @@ def set_descriptor_limit() -> None:
     if soft != wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
 
 

@@ -22,15 +22,12 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from ftray.operations.admin.ssh_tunnel import Login
 from ftray.operations.ssh.bundle import Bundle
 from ftray.operations.ssh.messages import PREFIX, Reply, Request, SshError
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_S = 10
 SILENCE_S = 300.0
@@ -169,7 +166,7 @@ class Connection:
         self._write(b"remove\n")
         return self._read_line()
 
-    def ask(self, request: Request, answer: type[T]) -> T:
+    def ask[T](self, request: Request, answer: type[T]) -> T:
         self._write(msgspec.json.encode(request) + b"\n")
         try:
             reply = msgspec.json.decode(self._read_line(), type=Reply)

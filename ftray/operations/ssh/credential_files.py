@@ -33,7 +33,7 @@ def read_credentials(folder: Path) -> Credentials | None:
         token = bytes.fromhex((folder / "token").read_text("ascii")).hex()
         files = {name: (folder / "tls" / name).read_text("utf-8") for name in TLS_FILES}
         identity = (folder / "identity").read_text("ascii")
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     is_whole = identity and token and all("-----END " in text for text in files.values())
     return Credentials(identity, token, files) if is_whole else None

@@ -70,7 +70,7 @@ class HostFolder:
     def node(self) -> Node | None:
         try:
             return msgspec.json.decode(self._node_file.read_bytes(), type=Node)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
 
     def session(self) -> dict[str, Any] | None:

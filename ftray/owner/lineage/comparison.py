@@ -11,14 +11,14 @@ Values that are not needed are not compared, and a worker restores a value whose
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from ftray.base.wire.messages import INLINE, PARTIAL_MAX, UNCOMPARED, TaskReturns, Value
 
-Digests: TypeAlias = dict[int, int]
+type Digests = dict[int, int]
 """The digests of a task's results, by the index of the return or item."""
 
 

@@ -8,14 +8,14 @@ Rules
 - An entry's waiters are woken once, when it stops being pending. If one of them finds the object lost, the others keep
   waiting, so no waiter is ever shown a pending entry.
 
-Rejected: reading members from the enum class (`ObjectState.INLINE` costs 50 ns in Python 3.11). Use the module's
+Rejected: reading members from the enum class (`ObjectState.INLINE` is slower than a global). Use the module's
 constants, and compare with `is`.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ftray.base.ids import value_id_of
 from ftray.base.pickled_names import stable_name
@@ -73,7 +73,7 @@ class Location(NamedTuple):
         return value_id_of(object_id, self.attempt) if self.attempt else object_id
 
 
-Resolution: TypeAlias = bytes | bytearray | memoryview | Location
+type Resolution = bytes | bytearray | memoryview | Location
 
 
 class IllegalTransitionError(AssertionError):

@@ -14,15 +14,12 @@ Requests are not buffered here: their sender tracks the unanswered ones and rese
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
 
 ASK_EVERY = 64
 """The most messages sent without a request in between."""
 
-M = TypeVar("M")
 
-
-class Outbox(Generic[M]):
+class Outbox[M]:
     """The resend buffer for one peer."""
 
     __slots__ = ("_first", "_marks", "_buffered")

@@ -6,14 +6,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 from ftray.owner.effects import Effect
 from ftray.owner.references.objects import PENDING, ObjectState
 
-Token: TypeAlias = Hashable
+type Token = Hashable
 """Names a running task or a reply. Unique in this process while it is in use, a retry included."""
 
 COVERED: Final = 0
@@ -131,7 +131,7 @@ class ReviewLineage(Effect, frozen=True):
     object_id: bytes = b""
 
 
-Due: TypeAlias = AckReturns | TaskMayReply | AllRegistered
+type Due = AckReturns | TaskMayReply | AllRegistered
 
 
 class Wait(msgspec.Struct, eq=False):

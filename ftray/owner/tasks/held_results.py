@@ -18,10 +18,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-R = TypeVar("R")
 
 
 class Holds:
@@ -44,7 +40,7 @@ class Holds:
             self._done()
 
 
-class HeldResults(Generic[K, R]):
+class HeldResults[K: Hashable, R]:
     """`deliver(key, result)` may add and drop results."""
 
     def __init__(self, deliver: Callable[[K, R], None]) -> None:

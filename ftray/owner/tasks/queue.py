@@ -16,11 +16,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 from ftray.owner.tasks.records import TaskRecord
 
-Rank: TypeAlias = tuple[float, int]
+type Rank = tuple[float, int]
 """A task's priority, and its tier (`order.py`). The highest runs first."""
 PLAIN: Final[Rank] = (0.0, 0)
 STALE_KEPT: Final = 32

@@ -9,7 +9,7 @@ Rules: `retries.py` says which failure spends which budget. -1 is unlimited. No 
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -18,7 +18,7 @@ from ftray.base.wire.task_messages import QueueUse, TaskOptions
 from ftray.base.wire.values import Envelope
 from ftray.owner.tasks.states import NEW, TaskState
 
-Position: TypeAlias = int | str | tuple[int | str, int, int]
+type Position = int | str | tuple[int | str, int, int]
 """An argument's index or keyword. For a container: that, and the index and size of the argument's slice."""
 MEAN_WEIGHT = 0.125
 """The weight of the latest run time in a function's running mean."""

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from ftray.base.holds import Stall
 
@@ -37,7 +37,7 @@ ASKING_MIN: Final = 2
 ASKING_MAX: Final = 6
 LEASES_PER_ASKING: Final = 3
 
-_Key: TypeAlias = tuple[float, ...]
+type _Key = tuple[float, ...]
 
 
 def asking_beside(leases: int) -> int:

@@ -3,7 +3,7 @@
 Role: pure. `TaskTable.move` is the only code that changes a state, and tests check that each task is where its state
 says. A concurrent attempt (`speculation.py`) has a record of its own, which passes through the same states.
 
-Use the module's constants, and compare with `is`: reading a member from the enum class costs 50 ns in Python 3.11.
+Use the module's constants, and compare with `is`: reading a member from the enum class is slower.
 """
 
 from __future__ import annotations

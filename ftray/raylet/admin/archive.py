@@ -109,7 +109,7 @@ class Archive(FailsAlone):
         source.dials = source.dials + 1
         try:
             source.link = link = self._reactor.connect(source.endpoint, ROLE_TOOL, self)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         link.tag = source
         query = FollowArchive(with_logs=False) if source.only_tasks else self._store.known(source.node_id)

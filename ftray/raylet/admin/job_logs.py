@@ -12,7 +12,7 @@ import logging
 import re
 from collections.abc import Callable, Sequence, Set
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.raylet")
 
-A = TypeVar("A")
 
 TIMEOUT_S = 5.0
 EXPIRY_PERIOD_S = 3_600.0
@@ -49,14 +48,14 @@ class LogFolder:
         self._busy = trio.StrictFIFOLock()
         self._expired_s: float | None = None
 
-    async def use(self, work: Callable[[], A]) -> A:
+    async def use[A](self, work: Callable[[], A]) -> A:
         async with self._busy:
             return await self._services.in_thread_when_possible(self._run, work)
 
-    def reply(self, query: Query[NodeQuery[A]], work: Callable[[], A], context: str) -> None:
+    def reply[A](self, query: Query[NodeQuery[A]], work: Callable[[], A], context: str) -> None:
         query.reply_from_thread(self._services, self._busy, partial(self._run, work), context)
 
-    def _run(self, work: Callable[[], A]) -> A:
+    def _run[A](self, work: Callable[[], A]) -> A:
         now_s = system.wall_time()
         if self._expired_s is None:
             self.files.load()
@@ -157,7 +156,7 @@ class JobLogQueries:
     def on_delete(self, query: Query[DeleteJobLogs]) -> None:
         self._run(query, lambda: self._files.delete(query.arguments.names))
 
-    def _run(self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
+    def _run[A](self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
         self._folder.reply(query, work, "the job's log is not accessible on this node: ")
 
 

@@ -7,7 +7,7 @@ raylets.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from ftray.base.wire.messages import ToolReply
 from ftray.base.wire.node_calls import NodeCall, NodeReply, Timeouts
@@ -21,8 +21,6 @@ from ftray.raylet.cluster.peers import PeerNodes
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import Relay
 
-A = TypeVar("A")
-Q = TypeVar("Q", bound=NodeQuery[Any])
 
 TIMEOUT_S = 2.0
 TIMEOUT_MAX_S = 600.0
@@ -38,12 +36,16 @@ class NodeCalls:
         self._server = server
         self._handlers: dict[str, Callable[[Any, Callable[[Any], None]], None]] = {}
 
-    def serve(self, kind: Declaration[Q, A], handler: Callable[[Q, Callable[[A], None]], None]) -> None:
+    def serve[Q: NodeQuery[Any], A](
+        self, kind: Declaration[Q, A], handler: Callable[[Q, Callable[[A], None]], None]
+    ) -> None:
         """The handler gets the query, and a function to call with the answer."""
         self._handlers[kind.what] = handler
         self._server.register(cast(type[Q], kind), lambda query: handler(query.arguments, query.reply))
 
-    def call(self, node_id: bytes, query: NodeQuery[A], done: Callable[[A | None], None] = lambda answer: None) -> None:
+    def call[A](
+        self, node_id: bytes, query: NodeQuery[A], done: Callable[[A | None], None] = lambda answer: None
+    ) -> None:
         """Calls `done` once, perhaps at once, with the answer or with None if there is none."""
         if node_id == self._node_id:
             self._handlers[query.what](query, done)
@@ -63,7 +65,7 @@ class NodeCalls:
         NodeCall(self._reactor, peer.address, query, Timeouts(TIMEOUT_S, TIMEOUT_S), on_reply)
 
 
-async def ask_node(reactor: Reactor, services: Services, endpoint: str, query: NodeQuery[A], timeout_s: float) -> A:
+async def ask_node[A](reactor: Reactor, services: Services, endpoint: str, query: NodeQuery[A], timeout_s: float) -> A:
     """Sends a query from a task of the node. Raises ConnectionError, or ValueError for a malformed answer."""
     replies: list[NodeReply[A]] = []
     with services.locked():

@@ -58,7 +58,7 @@ def is_own_process(client: Client) -> bool:
         return False
     try:
         credentials = client.link.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     return bool(struct.unpack("3i", credentials)[0] == client.pid > 0)
 

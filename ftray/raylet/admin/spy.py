@@ -154,7 +154,7 @@ class _Run:
             if not self._request["duration_s"]:
                 return reduce_dump(found)
             return reduce_profile(found, self._pid, STACKS_MAX // len(self._request["targets"]))
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             self._errors.seek(0)
             return {"error": explain(self._errors.read(8192).decode(errors="replace"), code, self._request["scope"])}
 

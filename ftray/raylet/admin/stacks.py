@@ -40,7 +40,7 @@ async def dump_stack(pid: int) -> str:
     """Makes the worker dump its stacks. Returns the text, or an explanation in parentheses."""
     try:
         fd = _open_file(pid)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         fd = -1
     except OSError as error:
         return (
@@ -70,6 +70,6 @@ def _state(pid: int) -> str:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state = file.read().rpartition(b")")[2].split()[0].decode()
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return "it is gone"
     return {"T": "it is stopped", "D": "it waits for a device", "Z": "it has ended"}.get(state, f"its state is {state}")

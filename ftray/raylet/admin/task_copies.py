@@ -15,7 +15,6 @@ import struct
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -39,7 +38,6 @@ from ftray.raylet.base.services import Services
 
 log = logging.getLogger("ftray.raylet")
 
-A = TypeVar("A")
 
 LOGS_MAX = 20_000
 TOTAL_BYTES_MAX = 512 << 20
@@ -196,5 +194,5 @@ class TaskCopies:
 
         self._reply(query, answer)
 
-    def _reply(self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
+    def _reply[A](self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
         self._folder.reply(query, work, "the records of tasks are not accessible on this head: ")

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, ParamSpec
 
 from ftray.base.wire.reactor import Reactor
 
-P = ParamSpec("P")
 
-
-class Event(Generic[P]):
+class Event[**P]:
     """Calls its subscribers synchronously, in the order in which they were subscribed."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from ftray.base.masking import Mask
 from ftray.base.wire.messages import Message, ToolQuery, ToolReply
@@ -22,23 +22,19 @@ from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.viewer_masks import ViewerMasks
 
-A = TypeVar("A")
-Q = TypeVar("Q", bound=NodeQuery[Any])
-Q_co = TypeVar("Q_co", bound=NodeQuery[Any], covariant=True)
 
-
-class Query(Generic[Q_co]):
+class Query[Q: NodeQuery[Any]]:
     """A query that has arrived, and the way to its sender."""
 
     # As a NamedTuple it would be shorter, but mypy would then accept any answer in `reply`.
-    def __init__(self, link: Link, request: int, arguments: Q_co, mask: Mask | None = None) -> None:
+    def __init__(self, link: Link, request: int, arguments: Q, mask: Mask | None = None) -> None:
         self.link = link
         self.request = request
         self.arguments: Final = arguments
         self.mask = mask
         """Set if the answer has text, and goes to a viewer. The handler of a log applies it to what it reads."""
 
-    def reply(self: Query[NodeQuery[A]], answer: A) -> None:
+    def reply[A](self: Query[NodeQuery[A]], answer: A) -> None:
         if self.mask is not None:
             answer = self.mask.fields(answer)
         self.link.send(ToolReply(self.request), self.arguments.encode_answer(answer))
@@ -61,7 +57,7 @@ class Query(Generic[Q_co]):
         """Wraps a later step of this query in `reading`."""
         return lambda *arguments: self.reading()(step)(*arguments)
 
-    async def reply_from_task(self: Query[NodeQuery[A]], services: Services, work: Awaitable[A]) -> None:
+    async def reply_from_task[A](self: Query[NodeQuery[A]], services: Services, work: Awaitable[A]) -> None:
         """Replies with the result of `work`, which runs without the lock. An error in it fails only this query."""
         try:
             answer = await work
@@ -72,7 +68,7 @@ class Query(Generic[Q_co]):
             with services.locked(), self.reading():
                 self.reply(answer)
 
-    def reply_from_thread(
+    def reply_from_thread[A](
         self: Query[NodeQuery[A]],
         services: Services,
         lock: AbstractAsyncContextManager[Any],
@@ -115,7 +111,7 @@ class QueryServer:
                 raise ValueError(f"the node cannot load the code that answers queries: {error}. Try again") from None
             del self._deferred[0]
 
-    def register(self, kind: type[Q], handler: Callable[[Query[Q]], None]) -> None:
+    def register[Q: NodeQuery[Any]](self, kind: type[Q], handler: Callable[[Query[Q]], None]) -> None:
         """The handler replies at once or later, or raises ValueError to refuse the query."""
         self._handlers[kind.what] = kind, handler
 

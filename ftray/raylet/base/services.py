@@ -13,7 +13,7 @@ import contextlib
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -23,7 +23,6 @@ from ftray.base.wire.threads import NONE_LEFT, NoThreadError
 
 log = logging.getLogger("ftray.raylet")
 
-T = TypeVar("T")
 
 THREAD_RETRY_S = 0.5
 THREADS_STOP_S = 2.0
@@ -103,7 +102,7 @@ class Services:
                     del self._conditions[event]
         return bool(condition())
 
-    async def in_thread(self, function: Callable[..., T], *args: object) -> T:
+    async def in_thread[T](self, function: Callable[..., T], *args: object) -> T:
         """Calls a blocking function in a thread. Cancellation waits for it, so a long one should poll `stopping`.
         Raises NoThreadError, before the call, if the system has no thread left."""
         called = False
@@ -129,7 +128,7 @@ class Services:
         await trio.lowlevel.checkpoint_if_cancelled()
         raise TimeoutError("the node is stopping")
 
-    async def in_thread_when_possible(self, function: Callable[..., T], *args: object) -> T:
+    async def in_thread_when_possible[T](self, function: Callable[..., T], *args: object) -> T:
         """Works like `in_thread`, but retries until a thread can be started."""
         while True:
             try:
@@ -138,7 +137,7 @@ class Services:
                 log.warning("disk work is delayed: %s", error)
             await trio.sleep(THREAD_RETRY_S)
 
-    def in_background(self, function: Callable[[], T], done: Callable[[T], None]) -> None:
+    def in_background[T](self, function: Callable[[], T], done: Callable[[T], None]) -> None:
         """Calls a blocking function in a thread, and then `done` with its result under the lock."""
 
         async def run() -> None:

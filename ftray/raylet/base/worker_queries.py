@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ftray.base.wire.gather import Cancel, gather
 from ftray.base.wire.messages import ClientQuery, ClientReply
@@ -20,10 +20,8 @@ from ftray.raylet.base.clients import Client
 
 BUSY = "it does not answer: its interpreter is busy, or it is stopped"
 
-A = TypeVar("A")
 
-
-class Reply(NamedTuple, Generic[A]):
+class Reply[A](NamedTuple):
     """One process's reply. Without one, `payload` is None and `error` says why."""
 
     worker_id: bytes
@@ -50,7 +48,7 @@ class WorkerQueries:
         self._pending: PendingRequests[bytes | None, str] = PendingRequests()
         router.register_with_payload(ClientReply, self._on_reply)
 
-    def ask(
+    def ask[A](
         self,
         clients: Collection[Client],
         query: ProcessQuery[A],
@@ -60,7 +58,7 @@ class WorkerQueries:
         """Sends each client a query, and calls `done` once with their replies, unordered."""
         self.ask_each(dict.fromkeys(clients, query), timeout_ms, done)
 
-    def ask_each(
+    def ask_each[A](
         self, queries: Mapping[Client, ProcessQuery[A]], timeout_ms: float, done: Callable[[list[Reply[A]]], object]
     ) -> None:
         """Like `ask`, with a query of its own for each client."""
@@ -70,7 +68,7 @@ class WorkerQueries:
         }
         self._gather(requests, timeout_ms, done)
 
-    def request(
+    def request[A](
         self,
         clients: Collection[Client],
         make: MakeRequest,
@@ -81,7 +79,7 @@ class WorkerQueries:
         """Like `ask`, for any message that has a `ClientReply`."""
         self._gather(dict.fromkeys(clients, (make, decode)), timeout_ms, done)
 
-    def _gather(
+    def _gather[A](
         self,
         requests: Mapping[Client, tuple[MakeRequest, Callable[[bytes], A]]],
         timeout_ms: float,

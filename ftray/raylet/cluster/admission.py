@@ -41,7 +41,7 @@ class VersionCheck:
         for endpoint in endpoints:
             try:
                 self._links[reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)] = endpoint
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue
 
     @property

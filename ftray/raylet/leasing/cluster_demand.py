@@ -121,7 +121,7 @@ class ClusterDemand:
                 return
             try:
                 request = ResourceSet.of(message.resources or {})
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 request = None
             if not self._peers.alive:
                 self.report_own()

@@ -30,7 +30,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from struct import Struct
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from xxhash import xxh3_64
@@ -41,8 +41,6 @@ from ftray.base.wire.threads import NoThreadError
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
-
-T = TypeVar("T")
 
 REQUEST = Struct(f"<{OBJECT_ID_BYTES + ATTEMPT_BYTES}sQQ{NODE_ID_BYTES}sQB")
 ANSWER = Struct("<BQQ")
@@ -59,7 +57,7 @@ class DiskError(OSError):
     """An object's file on this node cannot be read or written; the network is not at fault."""
 
 
-async def on_disk(services: Services, function: Callable[..., T], *args: object) -> T:
+async def on_disk[T](services: Services, function: Callable[..., T], *args: object) -> T:
     """Does file I/O in a thread, or in the node's own if none can be started. Raises each OSError as a DiskError."""
     try:
         try:

@@ -25,7 +25,6 @@ import contextlib
 import errno
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -47,7 +46,6 @@ from ftray.store.same_machine import PLACE, ArenaAddress, Neighbour, pack_arena_
 
 log = logging.getLogger("ftray.raylet")
 
-T = TypeVar("T")
 
 COPY_BYTES = 8 << 20
 """Bytes copied from memory to memory before yielding to other tasks."""
@@ -315,7 +313,7 @@ class Transfers:
         finally:
             self._put_back(stream, address, whole)
 
-    async def exchange(self, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
+    async def exchange[T](self, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
         """Has a conversation that may be repeated on a connection to that node. Raises OSError, FtrayError."""
         with trio.CancelScope() as scope:
             self._exchanges.append((address, scope))
@@ -328,7 +326,7 @@ class Transfers:
                 self._exchanges.remove((address, scope))
         raise OSError("its node is dead or unreachable")
 
-    async def _exchange_over(self, stream: Stream, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
+    async def _exchange_over[T](self, stream: Stream, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
         whole = False
         try:
             outcome, whole = await talk(stream), True
@@ -413,7 +411,7 @@ class Transfers:
                     self.sent_bytes_total += sent_bytes
                 else:
                     await self._answer(stream, request, node_id)
-        except (OSError, FtrayError, MemoryError):
+        except OSError, FtrayError, MemoryError:
             pass  # the requester sees the failure
         finally:
             sock.close()

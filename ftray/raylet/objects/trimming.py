@@ -104,7 +104,7 @@ class Trimmer:
                 )
         except (SpillDamagedError, SpillStoppedError) as error:  # A reader will report the damage.
             log.info("cannot trim %s: %r", short_object(container_id), error)
-        except (OSError, MemoryError, NoThreadError):
+        except OSError, MemoryError, NoThreadError:
             is_done = False
         with self._services.locked():
             store.end_trim(container_id, job.number, size, checksum)

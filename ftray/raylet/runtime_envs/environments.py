@@ -23,7 +23,7 @@ import re
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 import trio
@@ -114,9 +114,6 @@ class Package(Part):
                     parts = [os.path.join(self.folder, name, kind) for kind in ("purelib", "platlib")]
                     found += [part for part in parts if os.path.isdir(part)]
         return found
-
-
-P = TypeVar("P", bound=Part)
 
 
 class Environment:
@@ -281,7 +278,7 @@ class Environments:
         seed = parse_seed(expand(env.env_vars(), os.environ).get(SEED_VARIABLE), of_cluster)
         return seed if seed != of_cluster and system.owns_interpreter else None
 
-    def _cached(self, part: P) -> P:
+    def _cached[P: Part](self, part: P) -> P:
         """The known part of this name, or else this one."""
         return cast(P, self._parts.setdefault(part.name, part))
 

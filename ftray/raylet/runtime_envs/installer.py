@@ -304,7 +304,7 @@ def _find_uv() -> str:
         import uv
 
         return str(uv.find_uv_bin())
-    except (ImportError, FileNotFoundError):
+    except ImportError, FileNotFoundError:
         raise InstallError(
             f"uv, a dependency of ftray, is missing on the node: install it for {sys.executable}"
         ) from None

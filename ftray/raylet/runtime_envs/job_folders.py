@@ -18,7 +18,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.raylet")
 
-T = TypeVar("T")
 
 EXPIRED_KEPT = 1_000
 SWEEP_MS_MIN = 200
@@ -328,7 +327,7 @@ class JobFolders:
         await self._services.wait_until(lambda: replies)
         return replies[0]
 
-    async def _in_thread(self, function: Callable[..., T], *arguments: object) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *arguments: object) -> T:
         return await self._services.in_thread_when_possible(function, *arguments)
 
     # --- queries ------------------------------------------------------------------------------------------------------

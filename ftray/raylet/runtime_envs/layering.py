@@ -80,7 +80,7 @@ class Layer:
         for distribution in (*metadata.distributions(path=self._paths), *lent):
             try:
                 self._add_placeholder(distribution, own)
-            except (ValueError, KeyError, TypeError, FileNotFoundError):
+            except ValueError, KeyError, TypeError, FileNotFoundError:
                 pass  # damaged metadata: the package is installed again if it is required
 
     def _add_placeholder(self, distribution: metadata.Distribution, own: set[str]) -> None:
@@ -118,7 +118,7 @@ class Layer:
     def _add_scripts(self, distribution: metadata.Distribution) -> None:
         try:
             entries = [(each.name, each.value) for each in distribution.entry_points.select(group="console_scripts")]
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return
         for name, value in entries:
             found = re.match(r"([\w.]+)\s*:\s*([\w.]+)", value)

@@ -62,7 +62,7 @@ def site_digest(site: str) -> str:
     """Identifies the packages in a virtual environment, and the interpreter and processor that can run them."""
     try:
         records = sorted(f"{name}/RECORD" for name in os.listdir(site) if name.endswith(".dist-info"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     stamps = [(name, _stamp(os.path.join(site, name))) for name in (*records, "../../../pyvenv.cfg")]
     return content_hash(ascii([sysconfig.get_config_var("EXT_SUFFIX"), stamps]).encode()).hex()
@@ -91,7 +91,7 @@ def _status(path: str) -> os.stat_result | None:
             return os.fstat(fd)
         finally:
             os.close(fd)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -54,9 +54,9 @@ class EndLeases(Struct, frozen=True):
     """Tasks that cannot be retried may finish."""
 
 
-Report: TypeAlias = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
+type Report = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
 """A report that the node sends to the GCS."""
-BundleEffect: TypeAlias = Report | EndLeases
+type BundleEffect = Report | EndLeases
 
 
 class Stage(enum.IntEnum):

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -25,7 +25,7 @@ from ftray.raylet.scheduling.devices import ONE
 STAGE_MS: Final = 15_000.0
 """This is longer than a worker allows for its own exit functions."""
 
-Parts: TypeAlias = Mapping[tuple[str, int], int]
+type Parts = Mapping[tuple[str, int], int]
 """Units by the kind and number of a device."""
 
 

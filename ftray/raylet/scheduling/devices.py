@@ -13,12 +13,12 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 ONE: Final = 10_000
 """A whole device, in units."""
 
-Share: TypeAlias = tuple[tuple[int, int], ...]
+type Share = tuple[tuple[int, int], ...]
 """The devices of one lease: pairs of device number and units."""
 
 

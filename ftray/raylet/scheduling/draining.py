@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -148,7 +148,7 @@ class Finish(msgspec.Struct, frozen=True):
     lost: dict[str, int]
 
 
-Effect: TypeAlias = RecallLease | EndTask | MoveActor | EndActor | ReturnBundles | Send | StartOwnerTransfer | Finish
+type Effect = RecallLease | EndTask | MoveActor | EndActor | ReturnBundles | Send | StartOwnerTransfer | Finish
 
 
 class Drain:

@@ -190,7 +190,7 @@ def _try_lock(fd: int, how: int) -> bool | None:
 def _read(fd: int) -> dict[str, Any]:
     try:
         holder = json.loads(os.pread(fd, 4096, 0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return holder if isinstance(holder, dict) else {}
 
@@ -274,7 +274,7 @@ def signal_if(pid: int, signum: int, is_meant: Callable[[], bool]) -> bool:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
         return False
-    except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
+    except AttributeError, OSError:  # some kernels, security profiles and Pythons have none
         pidfd = -1
     try:
         if not is_meant():

@@ -141,7 +141,7 @@ def read_session(session_dir: str, state: State = State.HERE) -> dict[str, Any] 
             node = json.load(file)
         with open(os.path.join(session_dir, "token"), encoding="ascii") as file:
             token = file.read().strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if not isinstance(node, dict) or state_of(session_dir) is not state:
         return None
@@ -167,7 +167,7 @@ def whole_cluster_address(root: str) -> str:
     try:
         with open(os.path.join(root, _WHOLE_CLUSTER), encoding="utf-8") as file:
             return file.read()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

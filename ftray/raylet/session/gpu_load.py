@@ -25,7 +25,7 @@ def open_reader(amd: bool, root: str = "/") -> Reader | None:
     try:
         nvml, handles = open_nvml(Path(root))
         return partial(_read_nvidia, nvml.nvmlDeviceGetUtilizationRates, handles) if handles else None
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
 
 

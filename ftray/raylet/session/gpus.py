@@ -131,7 +131,7 @@ def _nvidia_in_wsl(root: Path) -> int:
     try:
         nvml, handles = open_nvml(root)
         nvml.nvmlShutdown()
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return int((root / WSL_NVML).exists())
     return len(handles)
 

@@ -126,5 +126,5 @@ def overruled_settings(cluster: Config, environ: Mapping[str, str], given: Mappi
 def _is_number(value: object, number: float) -> bool:
     try:
         return float(value if isinstance(value, int | float) else str(value)) == number
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False

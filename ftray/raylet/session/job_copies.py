@@ -133,7 +133,7 @@ def _copies(folder: str) -> list[str]:
     try:
         with os.scandir(folder) as entries:
             return sorted(x.name for x in entries if _COPY_NAME.fullmatch(x.name) and x.is_dir(follow_symlinks=False))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

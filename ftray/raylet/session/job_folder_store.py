@@ -138,7 +138,7 @@ class JobFolderStore:
             os.utime(path)
             for copy, name, offset, data in pieces:
                 job_copies.append_piece(os.path.join(path, copy), received(name), offset, data)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             remove_tree(path)
             raise
 

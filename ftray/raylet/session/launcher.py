@@ -128,7 +128,7 @@ class NodeProcess:
                 return answer
             reported = str(answer.get("error", "the node failed without reporting a reason"))
             kind = str(answer.get("kind", ""))
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             reported = f"the node sent an invalid ready line: {line[:200]!r}"
             kind = ""
         self.stop()
@@ -215,7 +215,7 @@ def _memory_file() -> int:
     """A file for output before the log exists. In memory, since there may be no temporary folder."""
     try:
         return os.memfd_create("ftray-errors")
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         from ftray.store.arena import memory_file  # has fallbacks, but is slower to import
 
         return memory_file("ftray-errors")

@@ -9,19 +9,17 @@ Rejected: a plain search for cycles (a cycle is harmless if one of its members h
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
-from typing import Generic, NamedTuple, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import NamedTuple
 
 
-class Rule(NamedTuple, Generic[T]):
+class Rule[T: Hashable](NamedTuple):
     """The weights of the prerequisites that happen must add up to `needed`."""
 
     weights: Mapping[T, float]
     needed: float
 
 
-def impossible_events(rules: Mapping[T, Rule[T]]) -> dict[T, list[T]]:
+def impossible_events[T: Hashable](rules: Mapping[T, Rule[T]]) -> dict[T, list[T]]:
     """Each event that can never happen, with its prerequisites of that kind. An event without a rule can happen."""
     lacking = {event: rule.needed for event, rule in rules.items() if rule.needed > 0}
     dependents = _reversed({event: rules[event].weights for event in lacking})
@@ -37,7 +35,7 @@ def impossible_events(rules: Mapping[T, Rule[T]]) -> dict[T, list[T]]:
     return {event: [each for each in rules[event].weights if each in lacking] for event in lacking}
 
 
-def knots(edges: Mapping[T, list[T]]) -> list[list[T]]:
+def knots[T: Hashable](edges: Mapping[T, list[T]]) -> list[list[T]]:
     """The largest sets of events that all wait for each other, and for nothing else. Every event leads to one."""
     backward = _reversed(edges)
     starts = []
@@ -56,7 +54,7 @@ def knots(edges: Mapping[T, list[T]]) -> list[list[T]]:
     return found
 
 
-def reachable(edges: Mapping[T, list[T]], start: T, seen: set[T]) -> list[T]:
+def reachable[T: Hashable](edges: Mapping[T, list[T]], start: T, seen: set[T]) -> list[T]:
     """The events that `start` leads to, depth first. It skips those in `seen`, and adds the others to it."""
     found = []
     stack = [start]
@@ -69,7 +67,7 @@ def reachable(edges: Mapping[T, list[T]], start: T, seen: set[T]) -> list[T]:
     return found
 
 
-def _reversed(edges: Mapping[T, Iterable[T]]) -> dict[T, list[T]]:
+def _reversed[T: Hashable](edges: Mapping[T, Iterable[T]]) -> dict[T, list[T]]:
     backward: dict[T, list[T]] = {}
     for source, targets in edges.items():
         for target in targets:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -67,7 +66,7 @@ class LeaseEnds(Struct, frozen=True):
     lease_id: int
 
 
-Event: TypeAlias = (
+type Event = (
     Work
     | Request
     | Process

@@ -249,7 +249,7 @@ class ForkClient:
         try:
             system.kill(self.pid, signal.SIGKILL)  # it has closed its socket: dead or unusable
             _, status = system.waitpid(self.pid, 0)
-        except (ChildProcessError, ProcessLookupError):
+        except ChildProcessError, ProcessLookupError:
             return "is gone"
         code = os.waitstatus_to_exitcode(status)
         return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
@@ -266,7 +266,7 @@ class ForkClient:
                 log.error("the fork server %d does not exit: killing it", self.pid)
                 system.kill(self.pid, signal.SIGKILL)
             system.waitpid(self.pid, 0)
-        except (ChildProcessError, ProcessLookupError):
+        except ChildProcessError, ProcessLookupError:
             pass
         self._process.sock.close()
         return reaped

@@ -382,7 +382,7 @@ def _are_cpus_busy() -> bool:
     try:
         runnable = (system.read_kernel_file("/proc/loadavg") or "").split()[3].partition("/")[0]
         return int(runnable) > len(os.sched_getaffinity(0))
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return False
 
 

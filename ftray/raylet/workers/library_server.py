@@ -89,8 +89,6 @@ def _load(sock: socket.socket, loader: Loader, request: Load) -> None:
 def _settle_heap() -> None:
     """Fills the gaps that the imports have left in the heap. A worker would put its objects into them, and copy a page
     for each gap."""
-    if sys.version_info < (3, 12):  # Evicting a name writes its reference count; later they are immortal.
-        sys._clear_type_cache()  # noqa: SLF001
     for size in range(SMALL_OBJECT_BYTES_MAX, 32, -16):
         adjacent = 0
         while adjacent * size < 2 * mmap.PAGESIZE and len(_fillers) < FILLERS_MAX:  # Unused pages have begun then.

@@ -82,8 +82,6 @@ class WorkerProgram:
             self._is_prepared = True
             self.call_if_defined("prepare", self._decode(start))
             gc.freeze()
-            if sys.version_info < (3, 12):  # Evicting a name writes its reference count; later they are immortal.
-                sys._clear_type_cache()  # noqa: SLF001
 
     def run(self, request: Fork, fds: tuple[int, ...], python: str, attach: Callable[[], None]) -> NoReturn:
         """Turns a new process into a worker. `fds` are its stdout and stderr. `attach` ties it to the fork server."""

@@ -21,11 +21,9 @@ import warnings
 from collections.abc import Callable
 from functools import cache
 from types import FrameType
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from ftray.base import system
-
-T = TypeVar("T")
 
 CPU_LIMIT_S = 30.0
 RESULT_FD = 3
@@ -59,7 +57,7 @@ def _import_runtime() -> None:
         importlib.import_module(name)
 
 
-def isolated(function: Callable[[], T], cpu_limit_s: float = CPU_LIMIT_S) -> T:
+def isolated[T](function: Callable[[], T], cpu_limit_s: float = CPU_LIMIT_S) -> T:
     """Calls `function` in a child. Its result must be picklable. Raises RunAbortedError."""
     _import_runtime()
     reader, writer = os.pipe()

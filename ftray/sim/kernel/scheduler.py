@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from greenlet import getcurrent, greenlet
 
@@ -24,7 +24,6 @@ from ftray.sim.kernel.engine import Event, Simulation
 if TYPE_CHECKING:
     from ftray.sim.kernel.processes import Process
 
-T = TypeVar("T")
 WaitQueue = dict["KernelThread", None]
 _SavedLocals = list[tuple[dict[str, Any], dict[str, Any]]]
 
@@ -139,10 +138,9 @@ class KernelThread:
 
 
 def _swap_task(loop: Any, task: Any) -> Any:
-    """Sets the running asyncio task, and returns the previous one. From Python 3.14 on, asyncio keeps the running task
-    per thread, and no longer per loop."""
+    """Sets the running asyncio task, and returns the previous one. asyncio keeps the running task per thread."""
     tasks: Any = asyncio.tasks
-    return tasks._swap_current_task(loop, task) if sys.version_info >= (3, 14) else None
+    return tasks._swap_current_task(loop, task)
 
 
 class Scheduler:
@@ -187,7 +185,7 @@ class _Running:
 running = _Running()
 
 
-def wait(ready: Callable[[], T], queues: Iterable[WaitQueue], timeout_s: float | None) -> T:
+def wait[T](ready: Callable[[], T], queues: Iterable[WaitQueue], timeout_s: float | None) -> T:
     """Blocks until `ready()` is true or the timeout passes, and returns its last result. A signal handler may run
     meanwhile, and may raise."""
     thread = running.thread

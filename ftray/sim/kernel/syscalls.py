@@ -157,7 +157,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
 # --- descriptors and files --------------------------------------------------------------------------------------------
 
 
-def _opened(fd: int, kind: type[system.T]) -> system.T:
+def _opened[T](fd: int, kind: type[T]) -> T:
     description = _process().lookup(fd)
     if not isinstance(description, kind):
         raise os_error(errno.EINVAL)

@@ -72,7 +72,7 @@ class Interpreter:
                 self._template = template
             send(self._sock, order, terminal)
             outcome: Outcome = receive(self._sock)[0]
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise SimulationError(f"the interpreter that ran seed {order.seed} has ended unexpectedly") from None
         return outcome
 

@@ -18,7 +18,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import msgspec
 
@@ -33,8 +32,6 @@ from ftray.raylet.session import checkpoint_copies
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Order, Outcome, Program, SimulationError
-
-T = TypeVar("T")
 
 PROBES_MAX = 5
 PLAIN_RUNS = 4
@@ -147,7 +144,7 @@ class Search:
             self.tally.repeated += 1
         return attempt
 
-    def _in_order(self, jobs: Iterable[Callable[[], T]]) -> Iterator[T]:
+    def _in_order[T](self, jobs: Iterable[Callable[[], T]]) -> Iterator[T]:
         assert self.first is not None
         if self._jobs == 1 or self.first.outcome.outside:  # Runs that share files must not overlap.
             yield from (job() for job in jobs)
@@ -203,7 +200,7 @@ class Search:
     def _learn_plain_runs(self, count: int) -> None:
         seeds = range(self._plain_runs, count)
         self._plain_runs = max(count, self._plain_runs)
-        for attempt in self._in_order(lambda seed=seed: self._attempt(seed) for seed in seeds):  # type: ignore[misc]
+        for attempt in self._in_order(lambda seed=seed: self._attempt(seed) for seed in seeds):
             self._learn(attempt)
 
     def _learn(self, attempt: Attempt) -> None:
@@ -212,7 +209,7 @@ class Search:
         self.judge.learn(attempt.outcome.observation)
 
     def _learn_delays(self, runs: Iterable[tuple[int, tuple[Aim, ...]]]) -> None:
-        for attempt in self._in_order(lambda run=run: self._attempt(*run) for run in runs):  # type: ignore[misc]
+        for attempt in self._in_order(lambda run=run: self._attempt(*run) for run in runs):
             self.judge.learn(msgspec.structs.replace(attempt.outcome.observation, slowed=True))
 
     # --- under faults -------------------------------------------------------------------------------------------------

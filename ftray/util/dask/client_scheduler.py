@@ -12,7 +12,7 @@ import pickle
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from distributed.client import default_client
 from distributed.comm.core import Comm
@@ -24,8 +24,6 @@ from ftray.util.dask import locks
 from ftray.util.dask.futures import Results
 from ftray.util.dask.values import as_sent, reduce_constant
 from ftray.util.dask.workers import SCHEDULER_ADDRESS, SCHEME, nodes_of, workers
-
-T = TypeVar("T")
 
 _REFUSED = {
     "queue_": ("Queue", "ftray.util.queue.Queue"),
@@ -50,7 +48,7 @@ def refuse(handler: str) -> NoReturn:
     )
 
 
-async def in_thread(function: Callable[..., T], *args: Any) -> T:
+async def in_thread[T](function: Callable[..., T], *args: Any) -> T:
     """Has a thread for each call, since those of a pool could all be waiting for a lock."""
     future: Future[T] = Future()
 

@@ -133,7 +133,7 @@ class Compiler:
         if not istask(part):
             try:
                 return scope[part]
-            except (KeyError, TypeError):
+            except KeyError, TypeError:
                 return self._literal(part)
         match part:
             case (outer, inner, list(args), (kind, list(pairs))) if outer is apply and kind is dict and callable(inner):

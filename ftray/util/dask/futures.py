@@ -151,7 +151,7 @@ class Results:
         while self._is_watching:
             try:
                 self._arrivals.wait(None, lambda: runtime.closed)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 if not runtime.closed:
                     raise
             ended: list[tuple[Key, Entry]] = []

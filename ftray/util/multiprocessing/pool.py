@@ -15,7 +15,7 @@ import operator
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
@@ -28,7 +28,7 @@ from ftray.util.processes.inheritance import choose_start, cpu_count
 if TYPE_CHECKING:
     from ftray.util.multiprocessing import engine as actors
 
-    Engine: TypeAlias = actors.Engine | PoolProcesses
+    type Engine = actors.Engine | PoolProcesses
 
 RANGE_ITEMS_MIN = 1_000
 """From this length on, a slice of a range is quicker to send than a list of its numbers."""

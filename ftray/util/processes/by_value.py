@@ -57,7 +57,7 @@ def _is_picklable(value: object) -> bool:
     """Whether a late global can be sent. One that cannot is left out, since the initializer may provide it."""
     try:
         cloudpickle.Pickler(_Sink(), buffer_callback=lambda buffer: None).dump(value)
-    except (pickle.PicklingError, TypeError, RuntimeError):
+    except pickle.PicklingError, TypeError, RuntimeError:
         return False
     return True
 

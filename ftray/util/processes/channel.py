@@ -120,7 +120,7 @@ class Receiver:
         message is there."""
         try:
             size, rights, _, _ = self._socket.recvmsg_into((self._head, self._body), _ANCILLARY_BYTES, flags | _RECEIVE)
-        except (BlockingIOError, ConnectionResetError):
+        except BlockingIOError, ConnectionResetError:
             return None
         if not size:
             return None

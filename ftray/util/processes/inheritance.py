@@ -48,8 +48,7 @@ def _core() -> Any:
 def cpu_count(default: Callable[[], int] | None = None) -> int:
     """The default number of process workers: the CPUs of the program's session, or else the original's number."""
     if _core() is None:
-        standard: Callable[[], int | None] = getattr(os, "process_cpu_count", os.cpu_count)
-        return (default or standard)() or 1
+        return (default or os.process_cpu_count)() or 1
     from ftray.api.context import cluster_resources
 
     return max(1, int(cluster_resources().get("CPU", 1)))
@@ -203,7 +202,7 @@ def _imported_globals() -> set[str] | None:
         return set()  # `multiprocessing` imports no such program.
     try:
         tree = ast.parse(Path(space["__file__"]).read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return None
     guards = [each for each in ast.walk(tree) if isinstance(each, ast.If) and "__name__" in ast.unparse(each.test)]
     if (line := _line_of_main()) and not any(each.lineno <= line <= (each.end_lineno or 0) for each in guards):

@@ -136,7 +136,7 @@ class Packer:
         """Pickles a value as it is now. Raises the pickler's errors."""
         try:
             return self._pack(_Pickler, value, uses_files)
-        except (_NeedsValue, pickle.PicklingError, TypeError, AttributeError):
+        except _NeedsValue, pickle.PicklingError, TypeError, AttributeError:
             pass
         from ftray.util.processes.by_value import ValuePickler
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.api import lifecycle
 from ftray.api.context import nodes
@@ -19,8 +19,6 @@ from ftray.features.core import Core, core_or_none
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import pool_worker
 from ftray.owner.shell.runtime.waiting import Answer, block
-
-T = TypeVar("T")
 
 _joining = threading.Lock()
 
@@ -64,7 +62,7 @@ def leave() -> None:
         joining.leave(core, node_ends=False)
 
 
-def load_with_refs(load: Callable[[], T]) -> T:
+def load_with_refs[T](load: Callable[[], T]) -> T:
     """Loads a value, and returns when the owners of its references know of this process. The sender holds them only
     until it gets an answer."""
     core = get_core() if pool_worker.join is None else pool_worker.join()

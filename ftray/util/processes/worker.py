@@ -192,7 +192,7 @@ class _Worker:
         for stream in (sys.stdout, sys.stderr):  # The program may end this worker as soon as it has the result.
             try:
                 stream.flush()
-            except (AttributeError, OSError, ValueError):
+            except AttributeError, OSError, ValueError:
                 continue
         if outcome is not None and outcome.refs:
             self.ask("hold", list(outcome.refs))

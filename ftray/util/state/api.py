@@ -13,7 +13,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.api.cluster.admin_access import session_connection
 from ftray.base.ids import TASK_ID_BYTES
@@ -43,8 +43,6 @@ TIMEOUT_S = 30
 
 Filters = Sequence[tuple[str, str, str | int | float | bool | None]]
 """`(key, "=" or "!=", value)`; a row must match all."""
-S = TypeVar("S", bound=StateSchema)
-T = TypeVar("T")
 
 
 @contextmanager
@@ -94,7 +92,7 @@ def _checked(answer: dict[str, Any], raise_on_missing_output: bool) -> dict[str,
     return answer
 
 
-def _rows(
+def _rows[T](
     convert: Callable[[dict[str, Any]], T],
     kind: str,
     address: str | None,
@@ -111,7 +109,7 @@ def _rows(
     return list(map(convert, _checked(answer, strict)["rows"]))
 
 
-def _get(schema: type[S], kind: str, identifier: Any, address: str | None, timeout_s: float) -> list[S]:
+def _get[S: StateSchema](schema: type[S], kind: str, identifier: Any, address: str | None, timeout_s: float) -> list[S]:
     """Looks up rows by their id. Finding none is an error while a node does not answer."""
     with connect(address, timeout_s) as connection:
         is_id = hasattr(identifier, "hex") and not isinstance(identifier, float)

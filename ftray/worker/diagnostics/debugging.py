@@ -46,7 +46,7 @@ SOCKETS = "b-*.sock"
 REPLAY_CHARS = 2_000
 """How much recent output is replayed to a client that attaches."""
 _PAUSES = (dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"])
-"""Opcodes at which a frame is suspended; the second from Python 3.13 on."""
+"""Opcodes at which a frame is suspended."""
 
 
 class Terminal:
@@ -159,7 +159,7 @@ class TaskPdbMixin(Pdb):
         if stdin is None and stdout is None:
             stdin = stdout = self.terminal = Terminal(self.socket_dir)
             options["nosigint"] = True  # it would take the signal that cancels tasks
-            options.pop("mode", None)  # since Python 3.14, `quit` would ask on the real stdin and exit the worker
+            options.pop("mode", None)  # `quit` would ask on the real stdin and exit the worker
         super().__init__(completekey, stdin, stdout, **options)
 
     def get_stack(self, f: FrameType | None, t: Any) -> tuple[list[tuple[FrameType, int]], int]:
@@ -200,7 +200,7 @@ class TaskPdbMixin(Pdb):
 
     def set_quit(self) -> None:
         super().set_quit()
-        # Since Python 3.14, `breakpoint()` reuses the last debugger, and one that has quit does not stop again.
+        # `breakpoint()` reuses the last debugger, and one that has quit does not stop again.
         kind: Any = type(self)
         kind._last_pdb_instance = None  # noqa: SLF001
         if self.terminal is not None:

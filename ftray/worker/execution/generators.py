@@ -229,7 +229,7 @@ class GeneratorRunner:
                     break
                 try:
                     item = await iterator.__anext__() if is_async else next(iterator)
-                except (StopAsyncIteration, StopIteration):
+                except StopAsyncIteration, StopIteration:
                     break
                 if self._state.forked:
                     end_child()

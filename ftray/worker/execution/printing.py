@@ -89,7 +89,7 @@ class OutputCapture:
         for stream in self.streams:
             try:
                 stream.mark(name, self.caller)
-            except (OSError, RuntimeError, ValueError):
+            except OSError, RuntimeError, ValueError:
                 pass  # closed by user code, or in the middle of a write
 
     # --- partial lines -----------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class OutputCapture:
                 stream.partial = False
                 try:
                     stream.flush()
-                except (OSError, RuntimeError, ValueError):
+                except OSError, RuntimeError, ValueError:
                     pass  # closed by user code, or in the middle of a write
 
 

@@ -238,7 +238,7 @@ class Shutdown:
         for stream in (sys.stdout, sys.stderr, *self._output.streams):
             try:
                 stream.flush()
-            except (AttributeError, OSError, RuntimeError, ValueError):
+            except AttributeError, OSError, RuntimeError, ValueError:
                 pass  # closed, or in the middle of a write
         self._runtime.closed = True
 

@@ -67,7 +67,7 @@ def _read() -> _Reading:
             _, resident, shared, _ = os.read(fd, 256).split(maxsplit=3)
         finally:
             os.close(fd)
-    except (OSError, ValueError):  # The task may have left no descriptor.
+    except OSError, ValueError:  # The task may have left no descriptor.
         resident = shared = b"0"
     return _Reading(
         system.perf_counter(),

@@ -15,7 +15,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ftray.sim.kernel.disk import FSYNC_MS
 from ftray.sim.kernel.network import Direction
@@ -42,7 +42,6 @@ KINDS: dict[str, tuple[tuple[str, int], ...]] = {
 """The selectable fault groups, each with its faults and weights."""
 
 LAGS = tuple(name for name, _ in KINDS["lag"])
-T = TypeVar("T")
 LEADER = -1
 LASTING = 10
 """Faults of the kinds `lag` and `outage` last this multiple of their duration."""
@@ -250,7 +249,7 @@ def _slow(world: World, fault: Fault, head: Head, others: list[Machine]) -> None
 def _lag(world: World, fault: Fault, head: Head) -> None:
     """Lasting slowness, under which the cluster has to keep serving."""
 
-    def add(values: list[T], value: T) -> None:
+    def add[T](values: list[T], value: T) -> None:
         values.append(value)
         world.until(fault.duration_ms * LASTING, partial(values.remove, value))
 

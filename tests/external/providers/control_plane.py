@@ -12,7 +12,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import pytest
@@ -25,11 +25,10 @@ CONTROLLERS = (
     "root-ca-cert-publisher", "serviceaccount", "statefulset",
 )  # fmt: skip
 
-T = TypeVar("T")
 Json = dict[str, Any]
 
 
-def until(check: Callable[[], T | None], what: str, timeout_s: float = 180.0) -> T:
+def until[T](check: Callable[[], T | None], what: str, timeout_s: float = 180.0) -> T:
     deadline = time.monotonic() + timeout_s
     while not (result := check()):
         assert time.monotonic() < deadline, f"still waiting for {what} after {timeout_s:g} s"

@@ -14,11 +14,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
-
-T = TypeVar("T")
 
 NODES = ("n1", "n2", "n3", "n4", "n5")
 PATH = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
@@ -65,7 +62,7 @@ def missing() -> str:
     return "slurmd needs root" if os.geteuid() else ""
 
 
-def until(condition: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
+def until[T](condition: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out waiting for {what}"

@@ -6,13 +6,12 @@ import os
 import shutil
 import sqlite3
 import subprocess
-import sys
 import textwrap
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from support.projects import Project, drivers
+from support.release_cluster import extract
 
 from ftray.cluster_utils import Cluster
 
@@ -567,11 +566,11 @@ def test_the_setting_turns_the_watching_of_files_off(tmp_path):
             assert project.run().values["read1"] == "1"
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11")
+@pytest.mark.needs("history")
 @pytest.mark.parametrize("trusts", [False, True])
-def test_results_without_footprints_are_used_only_on_the_users_word(project, trusts):
-    """The folder is what the release 5331cec has stored for `READER`."""
-    shutil.copytree(Path(__file__).parent / "checkpoints_without_footprints", project.checkpoints)
+def test_results_without_footprints_are_used_only_on_the_users_word(project, trusts, tmp_path):
+    project.write({"job.py": READER, "input": "old"})
+    project.run_on_release(extract("5331cec", tmp_path))
     project.write({"job.py": READER, "input": "new"})
     project.variables["FTRAY_TRUST_CHECKPOINTS"] = str(int(trusts))
     run = project.run()

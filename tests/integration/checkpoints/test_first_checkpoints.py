@@ -1,28 +1,15 @@
-"""Checkpoints of the release 5f46064, which have no evidence, are still used.
-
-`first_checkpoints/` is what that release has stored for `FILES` under Python 3.11, and its results. Keys depend on the
-version of Python, so other versions have nothing to find.
-"""
+"""Checkpoints of the release 5f46064, which have no evidence, are still used."""
 
 from __future__ import annotations
 
-import json
-import shutil
-import sys
-from pathlib import Path
-
 import pytest
 from support.projects import Project, drivers
+from support.release_cluster import extract
 
 from ftray.cluster_utils import Cluster
 
-pytestmark = [
-    pytest.mark.heavy,
-    pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11"),
-    pytest.mark.cold_starts,
-]
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts, pytest.mark.needs("history")]
 
-SAMPLE = Path(__file__).parent / "first_checkpoints"
 FILES = {
     "job.py": """
         import argparse, dataclasses, helper
@@ -70,12 +57,10 @@ def test_they_are_used_on_the_users_word_until_their_code_changes(tmp_path, mode
         project = Project(process, cluster.address if mode == "cluster" else "local", tmp_path)
         project.write(FILES)
         project.variables["FTRAY_TRUST_CHECKPOINTS"] = "1"
-        shutil.copytree(SAMPLE, project.checkpoints)
-        stored = json.loads((SAMPLE / "results.json").read_text())
-        project.stamps.update(stamp for _, stamp in stored.values())
+        stored = project.run_on_release(extract("5f46064", tmp_path)).values
         for ran in ({"new"}, set()):
             run = project.run("new")
-            assert run[:2] == ({**{name: value for name, (value, _) in stored.items()}, "new": 181}, ran), run.log
+            assert run[:2] == ({**stored, "new": 181}, ran), run.log
             assert "had files that were not checked (its result is from a release before 0.3.0)" in run.log
         project.write({"helper.py": "def scale(x): return 20 * x"})
         assert project.run("new").ran == {"combined", "made", "again", "child", "new"}

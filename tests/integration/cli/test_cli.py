@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 from support.command_line import Shell, wait_for_end
-from support.processes import environ_where_the_folder_is_gone, freeze
+from support.processes import freeze
 
 import ftray
 from ftray.api.entry import running_core
@@ -161,7 +161,6 @@ def test_commands_run_where_the_folder_is_gone(shell: Shell, tmp_path: Path, mon
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
-    shell.environ |= environ_where_the_folder_is_gone()
     shell.start_head()
     shell.ask("status")
     answer = shell.ask("start", "--head", "--port", "0", "--gcs-dir", "mine", code=2)

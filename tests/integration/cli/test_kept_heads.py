@@ -1,4 +1,5 @@
 """A head of `ftray start --head` without options resumes its cluster."""
+
 from __future__ import annotations
 
 import psutil

@@ -1,4 +1,5 @@
 """All workers hash strings alike, whatever their nodes were started with."""
+
 from __future__ import annotations
 
 import os

@@ -248,9 +248,7 @@ def test_a_program_that_ends_begins_no_session_but_its_last_threads_may() -> Non
     """
     with run_driver(code) as driver:
         said = [line.split(":")[0] for line in driver.out.splitlines()]
-        if not (3, 12) <= sys.version_info < (3, 12, 2):  # which start no thread any more once the main one has ended
-            assert said.pop(0) == "thread began", driver.dump()
-        assert said == ["atexit refused", "finaliser refused"], driver.dump()
+        assert said == ["thread began", "atexit refused", "finaliser refused"], driver.dump()
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from support import refusals
-from support.processes import Driver, environ_where_the_folder_is_gone, run_driver
+from support.processes import Driver, run_driver
 
 import ftray
 
@@ -163,7 +163,7 @@ def test_the_folder_where_a_program_starts_may_be_gone(tmp_path: Path) -> None:
     folder = tmp_path / "gone"
     folder.mkdir()
     under = changing(os.fsencode(folder), 'rmdir "$0"')
-    with run_driver(PLACES, env=environ_where_the_folder_is_gone(), under=under) as driver:
+    with run_driver(PLACES, under=under) as driver:
         assert driver.out.strip() == "found b'gone' None"
 
 

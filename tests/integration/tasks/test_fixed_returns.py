@@ -193,15 +193,18 @@ def test_after_a_cancellation(force: bool, chosen: int, tmp_path: Path) -> None:
 
 
 def test_values_do_not_pile_up_in_the_worker() -> None:
+    def private_kb() -> int:
+        return int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
+
     @ftray.remote(num_returns=20)
     def many() -> Iterator[Any]:
+        before_kb = private_kb()
         for index in range(19):
             yield bytes([index]) * (4 << 20)
-        peak_kb = [line for line in Path("/proc/self/status").read_text().splitlines() if "RssAnon" in line]
-        yield int(peak_kb[0].split()[1])
+        yield private_kb() - before_kb
 
-    *_, rss_kb = many.remote()
-    assert ftray.get(rss_kb, timeout=GET_S) < 60_000
+    *_, growth_kb = many.remote()
+    assert ftray.get(growth_kb, timeout=GET_S) < 20_000
 
 
 def test_many_small_values_and_slow_owners(tmp_path: Path) -> None:

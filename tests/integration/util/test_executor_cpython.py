@@ -29,7 +29,7 @@ MIXINS = {
     "InitializerMixin": "test_init",
     "FailingInitializerMixin": "test_init",
 }
-"""Class -> the module of the package that has it (up to Python 3.11 the package is one module)."""
+"""Class -> the module of the package that has it."""
 
 STANDARD_ONLY = "its program imports the executor from concurrent.futures, and workers print without their origin; "
 NOT_HERE = {
@@ -46,12 +46,7 @@ NOT_HERE = {
 
 def find(name: str, module: str) -> Any:
     """The mixin of that name. Raises ImportError when this interpreter has no such tests."""
-    package = importlib.import_module(PACKAGE)
-    try:
-        found = importlib.import_module(f"{PACKAGE}.{module}")
-    except ModuleNotFoundError:
-        found = package
-    return getattr(found, name)
+    return getattr(importlib.import_module(f"{PACKAGE}.{module}"), name)
 
 
 class OnFtray:

@@ -1,4 +1,5 @@
 """Pools and executors treat the state of a main script as the standard library does."""
+
 from __future__ import annotations
 
 import pickle

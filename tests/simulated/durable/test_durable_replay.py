@@ -59,7 +59,7 @@ class Recorder:
     def use(self, name):
         try:
             self.outcomes.append(USES[name](self.ref))
-        except (TimeoutError, ValueError):
+        except TimeoutError, ValueError:
             self.outcomes.append("refused")
         return self.outcomes
 

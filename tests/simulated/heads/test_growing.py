@@ -31,7 +31,7 @@ def ask(cluster, what, **arguments):
         try:
             leader = cluster.world.cluster.leader()
             return leader and [cluster.query(leader, what, **arguments)]
-        except (OSError, FtrayError):
+        except OSError, FtrayError:
             return None
 
     return wait_until(attempt, LIMIT_S, what)[0]
@@ -145,7 +145,7 @@ def test_a_power_cut_during_the_conversion_loses_no_write(cluster):
     try:
         with cluster.connect(first, timeout_s=1.0) as tool:  # A machine without power does not answer.
             tool.query("replicate")
-    except (OSError, FtrayError):
+    except OSError, FtrayError:
         pass
     wait_until(lambda: not first.machine.powered, LIMIT_S)
     resume_as_replicated(first)

@@ -127,8 +127,6 @@ def test_the_command_reports_and_its_replay_stops_at_a_breakpoint() -> None:
 def test_the_breakpoints_of_an_outer_pdb_stop_in_tasks() -> None:
     path = script(CHARGES.replace("breakpoint()", "pass"))
     pdb = ["pdb", "-c", f"break {os.path.abspath(path)}:8", "-c", "continue", "-m", "ftray.cli"]
-    if sys.version_info[:3] == (3, 13, 0):  # Its pdb takes the program's options for its own: gh-125115.
-        pdb.append("--")
     words = ["sim", "run", path, "--seed", "0", "--only", "none", "--", "a"]
     done = command(*pdb, *words, stdin="p 'order ' + order\ncontinue\n")
     assert "'order a'" in done.stdout and "1 charged" in done.stdout

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import ftray
 from ftray.autoscaler.provider import Machine, MachineState
@@ -16,8 +16,6 @@ from ftray.autoscaler.records import LAUNCH_LABEL
 from ftray.operations.admin.autoscaling import read_status
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-T = TypeVar("T")
 
 NODES = 2
 NODE_TYPE = f"""
@@ -37,7 +35,7 @@ def run_autoscaled_job(
     """`machines` is the provider's own list. `kill_machine` ends a machine behind the autoscaler's back, without a
     drain. The head that the driver is attached to must survive `kill_leader`. `timeout_s` is for each step."""
 
-    def wait(what: str, found: Callable[[], T]) -> T:
+    def wait[T](what: str, found: Callable[[], T]) -> T:
         deadline = time.monotonic() + timeout_s
         while not (result := found()):
             live = [each for each in machines() if each.state is not MachineState.ENDED]

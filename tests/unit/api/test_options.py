@@ -49,7 +49,7 @@ def fields_set_by(name):
     for value in CANDIDATES:
         try:
             check_options({name: value}, TASK_OPTIONS, "a test")
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         options = convert({name: value})
         changed.update(field for field in FIELDS if getattr(options, field) != getattr(defaults, field))

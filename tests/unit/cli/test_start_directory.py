@@ -1,4 +1,5 @@
 """Which directory and token a head of `ftray start` gets. No node is started."""
+
 from __future__ import annotations
 
 import contextlib

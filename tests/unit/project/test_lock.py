@@ -52,7 +52,8 @@ def wanted(extra: str | None) -> list[Requirement]:
 
 
 def test_each_supported_python_has_what_the_project_asks_for() -> None:
-    assert PYTHONS[0] == "3.11" and len(PYTHONS) >= 3
+    assert PROJECT["requires-python"] == f">={PYTHONS[0]}"
+    assert (ROOT / ".python-version").read_text().strip() in PYTHONS
     for python in PYTHONS:
         runtime = locked("runtime.txt", python)
         dev = locked("dev.txt", python)
@@ -126,7 +127,6 @@ def imported(tree: ast.AST) -> set[str]:
 def test_what_ftray_imports_is_installed_with_it() -> None:
     asked = {canonicalize_name(requirement.name).replace("-", "_") for requirement in wanted(None)}
     asked = {name.replace("pyyaml", "yaml") for name in asked}
-    own = {"ftray", "annotationlib"}  # the last is Python's, since 3.14
     for path in (ROOT / "ftray").rglob("*.py"):
-        foreign = imported(ast.parse(path.read_text("utf-8"))) - sys.stdlib_module_names - own
+        foreign = imported(ast.parse(path.read_text("utf-8"))) - sys.stdlib_module_names - {"ftray"}
         assert foreign <= asked | OF_WHO_USES_THEM, f"{path} imports {foreign - asked}, which pyproject.toml lacks"

@@ -58,7 +58,7 @@ def resolve(path):
 def exists(path):
     try:
         resolve(path)
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         return False
     return True
 

@@ -55,6 +55,8 @@ def test_code_from_another_python_is_refused_before_it_is_loaded() -> None:
     assert unstamped(exported()) == unstamped(exported(PYTHON_MINOR)) == b"code"
     with pytest.raises(FtrayError, match=f"Python 3.{PYTHON_MINOR}.*Python 3.{PYTHON_MINOR + 1}"):
         unstamped(exported(PYTHON_MINOR + 1))
+
+
 def test_other_threads_can_import_while_the_finder_asks_the_driver(monkeypatch):
     """The loop's thread imports under the runtime's lock, for which the finder waits."""
     was_locked = []

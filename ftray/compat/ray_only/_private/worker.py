@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Generic, TextIO, TypeVarTuple
+from typing import TYPE_CHECKING, Any, TextIO
 
 import ftray
 from ftray.api.entry import running_core
@@ -32,10 +32,8 @@ blocking_get_inside_async_warned = False
 """Programs set this to silence a warning of Ray's. ftray does not read it."""
 _post_init_hooks = after_init
 
-Types = TypeVarTuple("Types")
 
-
-class RemoteFunctionNoArgs(Generic[*Types]):
+class RemoteFunctionNoArgs[*Types]:
     """A remote function in type annotations. It also stands for `RemoteFunction0` to `RemoteFunction9`."""
 
 

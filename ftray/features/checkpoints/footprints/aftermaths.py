@@ -67,7 +67,7 @@ class Aftermaths:
             try:
                 content = record.values[0] if record is not None and record.values else b""
                 earlier = msgspec.msgpack.decode(content if isinstance(content, bytes) else b"", type=Aftermath)
-            except (msgspec.DecodeError, UnicodeError):
+            except msgspec.DecodeError, UnicodeError:
                 earlier = Aftermath()
             self._accounts.setdefault(function, _Account(earlier))
         return self._accounts[function].earlier

@@ -121,7 +121,7 @@ def _stat(path: bytes, follows: bool) -> os.stat_result | None:
 def _stat_opened(path: bytes, flags: int) -> os.stat_result | None:
     try:
         descriptor = os.open(path, flags | UNWATCHED)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     try:
         return os.fstat(descriptor)
@@ -307,7 +307,7 @@ def is_untouched(file: File, path: bytes) -> bool:
         return False
     try:
         found: os.stat_result | None = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     if found is not None and _may_be_remote(found):
         found = _stat(path, follows=True)

@@ -189,9 +189,9 @@ class Recorder:
                 self._on_call(thread, operand, arguments)
             if not operands:
                 self._add_unseen(thread, b"it has used io_uring, or a program for another processor")
-        except (PermissionError, ConnectionError):
+        except PermissionError, ConnectionError:
             self._add_unseen(thread, b"the memory of one of its processes could not be read")
-        except (OSError, OverflowError):  # The caller has died, or its call is about to fail.
+        except OSError, OverflowError:  # The caller has died, or its call is about to fail.
             pass
 
     def _on_call(self, thread: int, operand: Operand, arguments: list[int]) -> None:
@@ -356,7 +356,7 @@ class Listener:
                     for recorder in (self._first, *self._attached):
                         recorder.memories.forget()
                 fcntl.ioctl(notifications, _SEND, _RESPONSE.pack(cookie, 0, 0, _CONTINUE))
-            except (FileNotFoundError, InterruptedError):  # The caller was killed, or got a signal.
+            except FileNotFoundError, InterruptedError:  # The caller was killed, or got a signal.
                 continue
 
     def _tell_attached(self, thread: int, operands: tuple[Operand, ...], arguments: list[int]) -> None:

@@ -132,7 +132,7 @@ _decode = msgspec.msgpack.Decoder(Footprint).decode
 def decode(content: bytes | None) -> Footprint:
     try:
         return _decode(content) if content else EMPTY
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return Footprint(doubt="the record of its files and actors cannot be decoded")
 
 

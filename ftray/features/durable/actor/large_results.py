@@ -55,7 +55,7 @@ class LargeResults:
         runtime = self._runtime
         try:
             self._objects.write(object_id, value, caller.worker_id, False, caller.node_id)
-        except (ObjectStoreFullError, OutOfDiskError):
+        except ObjectStoreFullError, OutOfDiskError:
             return False
         if caller.node_id == runtime.node_id:
             return True

@@ -16,7 +16,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import lru_cache
 from io import BytesIO
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ftray.base import system
 from ftray.base.ids import (
@@ -42,8 +42,6 @@ from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.objects.store_client import UnreadableError
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.records import TaskRecord
-
-T = TypeVar("T")
 
 DIGESTS_KEPT = 4096
 FUNCTIONS_KEPT = 100_000
@@ -266,7 +264,7 @@ class Origins:
         try:
             if location_of(entry) is not None:
                 return _outline(self._objects.views_of([object_id])[0])
-        except (FtrayError, UnreadableError):
+        except FtrayError, UnreadableError:
             return b"", []
         return _outline(entry.value) if isinstance(entry.value, bytes) else (b"", [])
 
@@ -288,7 +286,7 @@ def _placement(resources: Mapping[str, float], where: Where | None) -> object:
     return amounts, creator_of_group(group_id)[0], where
 
 
-def _walk(object_ids: Iterable[bytes], visit: Callable[[bytes], tuple[T, list[bytes]]]) -> list[T]:
+def _walk[T](object_ids: Iterable[bytes], visit: Callable[[bytes], tuple[T, list[bytes]]]) -> list[T]:
     """Visits the objects, and then once each object that a visit has found inside another."""
     found = []
     ids = list(object_ids)

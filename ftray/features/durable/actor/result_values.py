@@ -58,7 +58,7 @@ class ResultValues:
             while refs:
                 try:
                     hashes[refs[-1].binary()] = _hash(self._objects.views_of([refs[-1].binary()])[0])
-                except (FtrayError, UnreadableError):
+                except FtrayError, UnreadableError:
                     pass
                 refs.pop()
             with self._runtime.lock:

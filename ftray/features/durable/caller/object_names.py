@@ -34,7 +34,7 @@ def name_of(owner: Owner, object_id: bytes, depth: int = 0) -> bytes:
     if object_id.endswith(PUT_INDEX) and location_of(entry) is not None:
         try:
             return xxh3_64_digest(owner.objects.views_of([object_id])[0])
-        except (FtrayError, UnreadableError):
+        except FtrayError, UnreadableError:
             return object_id
     found = runtime.state.reconstruction.lineage.of(object_id)
     task = runtime.state.tasks.by_id.get(task_id_of(object_id)) or (found and found.task)

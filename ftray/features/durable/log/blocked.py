@@ -8,9 +8,7 @@ is in no commit: after a restart its caller sends it again.
 from __future__ import annotations
 
 import heapq
-from typing import Generic, NamedTuple, TypeVar
-
-C = TypeVar("C")
+from typing import NamedTuple
 
 
 class Block(NamedTuple):
@@ -25,7 +23,7 @@ class Expire(NamedTuple):
     task_id: bytes
 
 
-class BlockedCalls(Generic[C]):
+class BlockedCalls[C]:
     def __init__(self) -> None:
         self.methods: dict[bytes, str] = {}
         """The method of each blocked call, by task id."""

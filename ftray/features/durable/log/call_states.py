@@ -3,7 +3,7 @@
 Role: pure. `CallTable` is the only code that changes a state, and a validator of the tests checks that each call is
 where its state says. docs/internals/durability.md says what a crash does to a call in each state.
 
-Use the module's constants, and compare with `is`: reading a member from the enum class costs 50 ns in Python 3.11.
+Use the module's constants, and compare with `is`: reading a member from the enum class is slower.
 """
 
 from __future__ import annotations

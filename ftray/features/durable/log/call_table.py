@@ -23,7 +23,7 @@ import enum
 import sys
 from collections import deque
 from collections.abc import Container, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
@@ -77,9 +77,6 @@ class IncomingCall(Struct, eq=False):
     """Whether the method was called. A call that fails before that, for its arguments, does not use up its key."""
 
 
-C = TypeVar("C", bound=IncomingCall)
-
-
 class Admission(enum.Enum):
     """What the shell must do with a call that has arrived."""
 
@@ -129,7 +126,7 @@ def _take_idempotency_key(call: IncomingCall) -> None:
     call.stored_key = stored_key(key)
 
 
-class CallTable(Generic[C]):
+class CallTable[C: IncomingCall]:
     """`read_only` has the names of the actor's read-only methods. The shells read the attributes, and change none."""
 
     def __init__(self, log: DurableLog, read_only: Container[str], keyed: KeyedReplies | None = None) -> None:

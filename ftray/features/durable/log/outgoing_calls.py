@@ -23,13 +23,11 @@ import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
 from ftray.features.durable.log.records import DurableLog, EarlyCall, OutgoingCall, Source
-
-T = TypeVar("T")
 
 CALL_BYTES = 320
 """The bytes that a call takes beside its arguments: in this log, or as a reply in the callee's."""
@@ -63,7 +61,7 @@ class Forecast(enum.IntEnum):
     """The call is unfinished, and is sent unless it is cancelled or an argument fails."""
 
 
-class Outgoing(Generic[T]):
+class Outgoing[T]:
     """One call or task. `item` is the shell's."""
 
     __slots__ = ("actor_id", "ended", "function_id", "item", "key", "phase", "repeatable", "size_bytes", "task_id")
@@ -84,7 +82,7 @@ class Outgoing(Generic[T]):
         self.phase = phase
 
 
-class Step(Struct, Generic[T], eq=False):
+class Step[T](Struct, eq=False):
     """The actions that must wait for a commit: send `release`, and acknowledge `finished` and `unmatched`."""
 
     release: list[Outgoing[T]] = []
@@ -93,7 +91,7 @@ class Step(Struct, Generic[T], eq=False):
     """Calls that an earlier run of a method has sent, and that its last run has not made."""
 
 
-class Plan(Struct, Generic[T], eq=False):
+class Plan[T](Struct, eq=False):
     """The changes that the next commit makes to the outgoing calls. The shell keeps the references of `recorded` before
     it calls `stage`."""
 
@@ -102,7 +100,7 @@ class Plan(Struct, Generic[T], eq=False):
     finished: list[Outgoing[T]] = []
 
 
-class OutgoingCalls(Generic[T]):
+class OutgoingCalls[T]:
     """The outgoing calls of one incarnation. `bytes_max` limits the unfinished calls in the log."""
 
     def __init__(self, log: DurableLog, bytes_max: int) -> None:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -35,7 +35,6 @@ OVERHEAD_BYTES = 64
 """An upper bound on the encoding of one reply, value or call, beside its data."""
 SUSPECTS_MAX = 256
 ANY_RESULT = b"result"
-V = TypeVar("V")
 
 
 class Reply(msgspec.Struct, array_like=True, gc=False):
@@ -280,7 +279,7 @@ def size_of_call(call: LoggedCall) -> int:
     return OVERHEAD_BYTES + 4 * len(call.method) + len(call.args)
 
 
-class Table(Generic[V]):
+class Table[V]:
     """Items in the order of their insertion, and their change since the last record."""
 
     __slots__ = ("_log", "_size_of", "changes", "items", "size_bytes")

@@ -24,6 +24,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import islice
 from math import prod
+from pickle import PickleBuffer
 from typing import Any, NamedTuple
 
 from ftray.base.origins import loaded_attribute
@@ -334,13 +335,13 @@ def _block(views: list[View], steps: list[Call]) -> tuple[Block, int]:
     for view in views:
         if view.start == start and view.end == end and (buffer := view.as_buffer()) is not None:
             return Block(buffer), start
-    from ftray.base.serialization.memory import pickle_buffer, view_at
+    from ftray.base.serialization.memory import view_at
 
     is_dense = end - start <= ALIGNMENT_MAX + sum(each.size_bytes for each in views)
     if is_dense or loaded_attribute("numpy", "zeros") is None:
         data = view_at(start, end - start, views)
         # The memoryview is the only reference to the loaded bytearray, which therefore is no anchor.
-        return Block(Call(memoryview, pickle_buffer(data)), data if len(set(map(type, views))) == 1 else None), start
+        return Block(Call(memoryview, PickleBuffer(data)), data if len(set(map(type, views))) == 1 else None), start
     numpy = sys.modules["numpy"]
     zeros = Call(numpy.zeros, end - start, "u1")
     for view in views:

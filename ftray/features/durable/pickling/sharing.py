@@ -43,7 +43,6 @@ _CONSTANTS = {
 _TRANSPARENT_PACKAGES = sys.stdlib_module_names | {"numpy", "pandas", "polars"}
 """The packages whose types are known to hide no mutable object from the garbage collector, apart from arrays."""
 _HAS_GC = 1 << 14
-_HAS_INLINE_VALUES = 1 << 2
 _CONTAINERS = frozenset((list, dict, set, tuple, frozenset))
 
 
@@ -86,13 +85,6 @@ def _parts_of_array(array: Any) -> list[Any]:
     return [*parts, *array.flat]
 
 
-def _parts_of_instance(instance: Any) -> list[Any]:
-    """Early releases of Python 3.13 show the garbage collector the values of an instance, but not its `__dict__`."""
-    attributes = object.__getattribute__(instance, "__dict__")
-    parts = gc.get_referents(instance)
-    return parts if any(part is attributes for part in parts) else [*parts, attributes]
-
-
 def _parts_of_function(function: FunctionType) -> list[Any]:
     named = [*(function.__kwdefaults__ or {}).values(), *vars(function).values()]
     return [function.__closure__, function.__defaults__, *named]
@@ -123,8 +115,7 @@ def _kind_of(cls: type) -> _Kind | None:
         return _Kind(not (is_record or issubclass(cls, (tuple, frozenset, slice, type(len)))), gc.get_referents)
     if is_record and not any("__new__" in vars(base) or vars(base).get("__slots__") for base in cls.__mro__[:-1]):
         return _Kind(False, lambda record: list(vars(record).values()))
-    may_hide_dict = sys.version_info[:2] == (3, 13) and cls.__flags__ & _HAS_INLINE_VALUES
-    return _Kind(True, _parts_of_instance if may_hide_dict else gc.get_referents)
+    return _Kind(True, gc.get_referents)
 
 
 class _Graph:

@@ -22,7 +22,6 @@ _MUTATORS = frozenset((
     "append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "add",
     "discard", "update", "setdefault", "subtract", "sort", "reverse", "rotate", "move_to_end", "fill",
 ))  # fmt: skip
-_READS = frozenset(("LOAD_ATTR", "LOAD_METHOD"))
 _SETS = frozenset(("STORE_ATTR", "DELETE_ATTR"))
 _CHANGES = _SETS | {"STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"}
 _REBINDS = frozenset(("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_DEREF", "DELETE_DEREF"))
@@ -42,7 +41,7 @@ def _chains(code: CodeType) -> list[Chain]:
             start = place.lineno, place.col_offset
             if name in _REBINDS or name in ("LOAD_GLOBAL", "LOAD_DEREF"):
                 chains.setdefault(start, []).append((name, step.argval))
-            elif name in _READS or name in _CHANGES:
+            elif name == "LOAD_ATTR" or name in _CHANGES:
                 # An instruction that loads two locals has the position of the first.
                 chains.setdefault(start, [last]).append((name, step.argval))
             elif name.startswith("LOAD_FAST") and isinstance(step.argval, str):
@@ -51,7 +50,7 @@ def _chains(code: CodeType) -> list[Chain]:
                 chains[start].append(("CALL", last[1]))
         if "LOAD_FAST" in name or name == "LOAD_DEREF":
             last = "LOAD_FAST", step.argval if isinstance(step.argval, str) else step.argval[-1]
-        elif name not in ("PRECALL", "EXTENDED_ARG", "COPY"):
+        elif name not in ("EXTENDED_ARG", "COPY"):
             last = "", None
     return list(chains.values())
 
@@ -98,13 +97,13 @@ class Writes:
         """Applies the operations to a variable's value, and returns the variable that they write, if any."""
         if len(rest) > 1 and rest[-1][0] in _SETS and rest[-2][1] == rest[-1][1]:  # as in `a.b += 1`
             del rest[-2]
-        for (operation, name), (following, _) in pairwise([*rest, ("", None)]):
+        for (operation, name), (following, _) in pairwise([*rest, ("", "")]):
             if self._is_decorated_class(variable, value):
                 value = self._cls
             if operation == "CALL":
                 return None
             if value is _INSTANCE:
-                if operation not in _READS or name in self._own or name in assigned:
+                if operation != "LOAD_ATTR" or name in self._own or name in assigned:
                     return None
                 variable = attribute_of(self._cls, name)
                 value = self._cls if name == "__class__" else variable.value

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -21,8 +21,6 @@ from ftray.gcs.state.replica_records import ReplicaSet
 
 WARNING_MS = 5_000.0
 """How long a reader or writer lacks a replica before it logs that."""
-
-P = TypeVar("P", bound=enum.Enum)
 
 
 class ReplicaLink(Struct, eq=False):
@@ -114,7 +112,7 @@ class Ended(Struct):
     outcome: Outcome
 
 
-Effect: TypeAlias = (
+type Effect = (
     Dial
     | Send
     | SendParts
@@ -131,7 +129,7 @@ Effect: TypeAlias = (
 )
 
 
-class StateClient(ABC, Generic[P]):
+class StateClient[P: enum.Enum](ABC):
     """The base of the reader and the writer. `local` is the address of this node's raylet. The first phase of
     `transitions` is the start, the last the end."""
 

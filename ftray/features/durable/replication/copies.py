@@ -11,14 +11,13 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from ftray.features.durable.replication.parts import PART_BYTES, PART_OVERHEAD_BYTES, STARTS_SNAPSHOT, Part
 from ftray.gcs.state.replica_records import ReplicaSet
 
 NODES_WANTED = 2
 SUPERSEDED = "a later incarnation of the actor has taken over its state"
-Tag: TypeAlias = tuple[bytes, int]
+type Tag = tuple[bytes, int]
 """A writer's rank, and the serial of its link."""
 NO_TAG: Tag = (b"", 0)
 

@@ -84,7 +84,7 @@ def parse(actor_id: bytes, read: Callable[[int], bytes], size_bytes_max: float =
     found = _parse_records(read)
     try:
         ids = msgspec.msgpack.decode(next(found)[2], type=tuple[bytes, bytes, bytes, int])
-    except (StopIteration, msgspec.MsgspecError):
+    except StopIteration, msgspec.MsgspecError:
         raise DamagedFileError("its header is missing or has a wrong checksum") from None
     if ids[0] != actor_id:
         raise DamagedFileError("it belongs to another actor")

@@ -6,7 +6,6 @@ Role: pure. Replicas store and send parts as they are, so none of their steps ta
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
 
 PART_BYTES = 60 << 10
 PART_OVERHEAD_BYTES = 100
@@ -16,7 +15,7 @@ STARTS_SNAPSHOT = 1
 CONTINUES = 2
 """The flag of a part whose snapshot or entry continues in the next part."""
 
-Part: TypeAlias = tuple[int, bytes | bytearray | memoryview]
+type Part = tuple[int, bytes | bytearray | memoryview]
 """A part's flags and its data."""
 
 

@@ -9,7 +9,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any
 
 from ftray.base.wire.handshake import ROLE_STATE_REPLICA
 from ftray.base.wire.messages import Message
@@ -28,11 +28,8 @@ SILENT_CHECKS_MAX = 2
 """A link fails after this many checks without an answer. Checks come twice per `node_late_ms`. Counting them, not time,
 excuses a stall of this process."""
 
-C = TypeVar("C", bound=StateReader | StateWriter)
-Arguments = TypeVarTuple("Arguments")
 
-
-class ClientShell(Generic[C]):
+class ClientShell[C: StateReader | StateWriter]:
     """Starts the client, and calls `on_ended` at most once. The directory stays open only if it ends without error."""
 
     def __init__(
@@ -62,7 +59,7 @@ class ClientShell(Generic[C]):
         if self._timer is not None:
             self._timer.cancel()
 
-    def report(self, event: Callable[[*Arguments, float], None], *arguments: *Arguments) -> None:
+    def report[*Arguments](self, event: Callable[[*Arguments, float], None], *arguments: *Arguments) -> None:
         """Calls a method of the client with the time, and runs the effects."""
         self.client.heads = self._directory.heads()
         event(*arguments, self._reactor.now_ms())

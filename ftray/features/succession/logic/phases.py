@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Final, TypeVar
-
-P = TypeVar("P", bound=enum.Enum)
+from typing import Final
 
 
 class OwnerPhase(enum.Enum):
@@ -58,7 +56,7 @@ TRANSITIONS: Final[dict[OwnerPhase, dict[OwnerPhase, str]]] = {
 """From each phase: the next ones, and what leads there."""
 
 
-def step(transitions: Mapping[P, Mapping[P, str]], before: P, after: P) -> P:
+def step[P: enum.Enum](transitions: Mapping[P, Mapping[P, str]], before: P, after: P) -> P:
     """Returns `after`. Raises AssertionError if the table does not allow the change."""
     if after not in transitions[before]:
         raise AssertionError(f"{before} cannot change to {after.name}. This is a bug in ftray; please report it")

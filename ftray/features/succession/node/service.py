@@ -10,7 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from functools import partial
-from typing import Any, TypeVar, assert_never
+from typing import Any, assert_never
 
 from ftray.base.ids import short
 from ftray.base.wire.messages import Message, SuccessorReady, TransferOwnership
@@ -30,8 +30,6 @@ from ftray.raylet.scheduling import draining as d
 from ftray.raylet.scheduling.budgets import record_memory_bytes
 
 log = logging.getLogger("ftray.raylet")
-
-T = TypeVar("T")
 
 
 class View:
@@ -148,7 +146,7 @@ class Succession:
         peers.on_disconnected.subscribe_first(lambda peer: handle(logic.records.on_link_changed, peer.node_id))
         peers.on_node_death.subscribe_first(self._on_node_death)
 
-    def handle(self, event: Callable[..., T], *args: Any) -> T:
+    def handle[T](self, event: Callable[..., T], *args: Any) -> T:
         """Calls a method of the logic, and carries out its effects."""
         result = event(*args)
         if not self._busy:

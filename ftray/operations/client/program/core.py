@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base.ids import driver_prefix, task_id_of
 from ftray.base.serialization.codec import set_default_ref_loader
@@ -36,7 +36,6 @@ from ftray.owner.tasks.streams import StreamRecord
 
 log = logging.getLogger("ftray.worker")
 
-T = TypeVar("T")
 
 ANSWER_WAIT_S = 5.0
 """How long a further `init` waits to hear of the session. It exceeds the pause between attempts to reconnect."""
@@ -82,7 +81,7 @@ class ClientCore(Core):
         """As the argument of a function that the proxy runs, this core stands for the proxy's."""
         return get_core, ()
 
-    def on_cluster(self, function: Callable[..., T], *arguments: object) -> T:
+    def on_cluster[T](self, function: Callable[..., T], *arguments: object) -> T:
         result: T = self.runtime.proxy.call(function, *arguments)
         return result
 

@@ -60,7 +60,7 @@ class _ClientCopies(ObjectCopies):
         return True
 
     def count_nodes(self) -> int:
-        self.nodes = self._runtime.proxy.call(operations.count_nodes, self._runtime.shell)
+        self.nodes = int(self._runtime.proxy.call(operations.count_nodes, self._runtime.shell))
         return self.nodes
 
     def keep_put(self, object_id: bytes, count: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from mmap import ACCESS_COPY, mmap
 from struct import Struct as Layout
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -20,7 +20,7 @@ from ftray.base.wire.placement import Where
 from ftray.base.wire.task_messages import TaskOptions
 from ftray.exceptions import ProtocolError
 
-Payload: TypeAlias = bytes | memoryview
+type Payload = bytes | memoryview
 PREFIX = Layout("<IQ")
 """The lengths of a frame's message and payload."""
 MAPPED_BYTES_MIN = 256 << 10
@@ -255,11 +255,11 @@ class Rotated(Message, tag=29):
     record: bytes
 
 
-FromClient: TypeAlias = (
+type FromClient = (
     Template | Submit | Put | Export | DropCode | Hold | Release | Await | Fetch | ItemsRead | Call | Loaded | Leave
 )
-FromProxy: TypeAlias = Opened | Resolved | Stored | Fetched | Items | Reply | Output | Logged | Ended | Rotated
-Frame: TypeAlias = tuple[Any, Payload]
+type FromProxy = Opened | Resolved | Stored | Fetched | Items | Reply | Output | Logged | Ended | Rotated
+type Frame = tuple[Any, Payload]
 
 _encode = msgspec.msgpack.Encoder().encode
 

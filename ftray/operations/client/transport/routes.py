@@ -55,7 +55,7 @@ def parse_routes(address: str) -> list[Route]:
             is_plain = rest.isprintable() and " " not in rest and route.path.isascii()
             if not host or not route.port or has_extras or not is_plain:
                 raise ValueError(part)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ValueError(
                 f"{address!r:.200} is not a client's address: write ftray://HOST:PORT with a head's port, several "
                 "HOST:PORT with commas between them, or ftray+https://HOST/PATH for a dashboard"

@@ -21,11 +21,11 @@ import enum
 from collections import deque
 from math import inf
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
 from ftray.exceptions import ProtocolError
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 RECORD = Struct("<BQQ")
 DATA: Final = 1

@@ -10,7 +10,7 @@ import base64
 import os
 import ssl
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import wsproto
@@ -21,8 +21,6 @@ from ftray.base.wire.tls_setting import CA_FILE
 from ftray.exceptions import AuthenticationError, TlsError
 from ftray.operations.client.transport.admission import WEBSOCKET_PATH, tunnel_key
 from ftray.operations.client.transport.stream import Buffer
-
-T = TypeVar("T")
 
 RESPONSE_BYTES_MAX = 32 << 10
 MESSAGE_BYTES = 64 << 10
@@ -43,7 +41,7 @@ def parse_proxy(text: str) -> WebProxy:
         credentials = f"{unquote(url.username)}:{unquote(url.password or '')}" if url.username else ""
         if url.hostname:
             return WebProxy(url.hostname, url.port or default_port, url.scheme == "https", credentials)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         pass
     raise ValueError("HTTPS_PROXY must be http://HOST:PORT or https://HOST:PORT, with USER:PASSWORD@ if it needs them")
 
@@ -100,10 +98,10 @@ class HttpsSocket(_Wrapper):
         return int(_as_plain_socket(self._sock.recv_into, view))
 
 
-def _as_plain_socket(call: Callable[[Any], T], argument: object) -> T:
+def _as_plain_socket[T](call: Callable[[Any], T], argument: object) -> T:
     try:
         return call(argument)
-    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+    except ssl.SSLWantReadError, ssl.SSLWantWriteError:
         raise BlockingIOError from None
 
 

@@ -10,7 +10,7 @@ import logging
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -35,10 +35,9 @@ from ftray.operations.jobs.uploads import Uploads, check_uri
 
 log = logging.getLogger("ftray.dashboard")
 
-T = TypeVar("T")
 
 API_VERSION = "4"
-RAY_VERSION = "2.60.0"
+RAY_VERSION = "2.61.0"
 """The release of Ray whose API this is. Ray's client chooses its features by it."""
 UPLOAD_BYTES_MAX = 1 << 40
 """The limit that the guard applies to an upload. The endpoint applies the cluster's `package_bytes_max`."""
@@ -50,7 +49,7 @@ TIDY_PERIOD_S = 5.0
 GONE_CODE = 1011
 
 
-async def _call(function: Callable[..., T], *args: Any) -> T:
+async def _call[T](function: Callable[..., T], *args: Any) -> T:
     """Calls a blocking function in a thread, and gives the client's mistakes their status."""
     with user_errors():
         return await trio.to_thread.run_sync(function, *args, abandon_on_cancel=True)
@@ -203,7 +202,7 @@ class JobRoutes:
                     chunk = await self._next(job_id, chunk.cursor, WAIT_S_MAX)
                 except GcsUnavailableError:  # The job runs on, and the heads will elect a leader.
                     continue
-                except (HTTPException, FtrayError):
+                except HTTPException, FtrayError:
                     code = GONE_CODE
                     break
                 if chunk.text:

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import pairwise
 from pickle import loads
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
 from ftray.base.backoff import Backoff
@@ -75,7 +75,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.worker")
 
-T = TypeVar("T")
 
 READ_TIMEOUT_MIN_S = 1.0
 """Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
@@ -639,7 +638,7 @@ class ObjectAccess(StoreClient):
         def attempt(left_s: float | None) -> list[bytes]:
             try:
                 return [] if are_replaced() else read.attempt(left_s)
-            except (UnreadableError, ObjectLostError, KeyError):
+            except UnreadableError, ObjectLostError, KeyError:
                 if are_replaced():
                     return []
                 raise
@@ -686,7 +685,7 @@ class ObjectAccess(StoreClient):
 
         return SliceRead(self, self._raylet, slices, located)
 
-    def _until_read(self, attempt: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T:
+    def _until_read[T](self, attempt: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T:
         found = None
         while found is None:
             found = self._with_recovery(attempt, timeout_s, patient)
@@ -787,7 +786,7 @@ class ObjectAccess(StoreClient):
             values.append(value)
         return values
 
-    def _with_recovery(self, read: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T | None:
+    def _with_recovery[T](self, read: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T | None:
         """Calls `read(timeout_s)` until no object is unreadable. None if one is not a stored object any more."""
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
         tries = failures = 0
@@ -1011,7 +1010,7 @@ class ObjectAccess(StoreClient):
         return load
 
 
-def _without(items: list[T], indexes: list[int]) -> list[T]:
+def _without[T](items: list[T], indexes: list[int]) -> list[T]:
     """The other items. It may change the list, which saves a copy."""
     if len(indexes) == 1:
         del items[indexes[0]]

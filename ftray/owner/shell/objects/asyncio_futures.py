@@ -14,12 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 
-class AsyncioFuture(asyncio.Future[T]):
+class AsyncioFuture[T](asyncio.Future[T]):
     """Follows `source`, which holds it only while it has callbacks: they may be all that refers to a waiting task."""
 
     def __init__(self, source: concurrent.futures.Future[T]) -> None:
@@ -61,7 +59,7 @@ class AsyncioFuture(asyncio.Future[T]):
             self.set_exception(error)
 
 
-def _on_done(target: weakref.ref[AsyncioFuture[T]], held: list[Any], source: concurrent.futures.Future[T]) -> None:
+def _on_done[T](target: weakref.ref[AsyncioFuture[T]], held: list[Any], source: concurrent.futures.Future[T]) -> None:
     if not source.cancelled() and (future := target()) is not None:
         with suppress(RuntimeError):  # its loop has been closed
             future.get_loop().call_soon_threadsafe(future.follow, source)

@@ -85,7 +85,7 @@ class ObjectCopies:
 
     def count_nodes(self) -> int:
         """Asks the raylet for `nodes`. Not under the lock."""
-        self.nodes = self._raylet.ask(CountNodes).count
+        self.nodes = int(self._raylet.ask(CountNodes).count)
         return self.nodes
 
     # --- declaring ---------------------------------------------------------------------------------------------------

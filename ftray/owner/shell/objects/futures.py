@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from concurrent.futures import Future, InvalidStateError
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ftray.base.futures import NotifyingFuture
 
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
     from ftray.owner.shell.runtime.callbacks import Callbacks
     from ftray.owner.shell.runtime.waiting import Listeners
-
-T = TypeVar("T")
 
 
 class _Arrival:
@@ -45,7 +43,7 @@ class _Arrival:
         self.held = self.listeners = self._future = None
 
 
-class ObjectFuture(NotifyingFuture[T]):
+class ObjectFuture[T](NotifyingFuture[T]):
     """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
 
     def __init__(self, get: Callable[[], list[T]], callbacks: Callbacks) -> None:

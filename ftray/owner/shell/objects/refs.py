@@ -239,8 +239,9 @@ class ObjectRef(Generic[R_co]):
             await checkpoint()  # every trio await must be a checkpoint
         if entry is not None and _is_stored(entry):
             # Restoring from disk or unpickling may be slow, and must not block the loop.
-            return await in_thread(objects.callbacks, partial(objects.get_one, self, None))
-        value: R_co = objects.get((self,), None)[0]
+            value: R_co = await in_thread(objects.callbacks, partial(objects.get_one, self, None))
+        else:
+            value = objects.get((self,), None)[0]
         return value
 
 

@@ -334,7 +334,7 @@ class StoreClient:
                 runtime.check_open()  # The ledger's page may have another use by now.
                 loan.record(size, object_id, owner, owner_node)
                 self._on_written(object_id, Pin(offset, size), keep)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             runtime.check_open()
             raise
         finally:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,8 +35,7 @@ from ftray.owner.tasks.states import SENT
 
 log = logging.getLogger("ftray.worker")
 
-Q = TypeVar("Q", bound=PeerQuery)
-Reply: TypeAlias = Callable[[bytes | None], None]
+type Reply = Callable[[bytes | None], None]
 """Takes the answer to a query, under the runtime's lock. None stands for a refusal, or for a dead peer."""
 _REQUESTS = frozenset((m.AddBorrowers, m.RemoveBorrowers, m.CancelTask, m.ClientQuery, LenderReport))
 """The messages whose handlers need the sender's greeting, which only an incoming link has."""
@@ -244,7 +243,7 @@ class Peers:
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
-    def serve(self, kind: type[Q], handler: Callable[[m.PeerHello, Q, Reply], object]) -> None:
+    def serve[Q: PeerQuery](self, kind: type[Q], handler: Callable[[m.PeerHello, Q, Reply], object]) -> None:
         """The handler replies at once or later. It may get a query twice."""
         assert kind.what not in self._served, f"{kind.__name__} already has a handler"
         self._served[kind.what] = kind, handler

@@ -13,14 +13,12 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import copy_context
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import asyncio
 
     from ftray.owner.shell.runtime.callbacks import Callbacks
-
-T = TypeVar("T")
 
 
 def asyncio_loop() -> asyncio.AbstractEventLoop | None:
@@ -29,7 +27,7 @@ def asyncio_loop() -> asyncio.AbstractEventLoop | None:
     module = sys.modules.get("asyncio")
     try:
         return module.get_running_loop() if module is not None else None
-    except (RuntimeError, AttributeError):  # Another thread may be importing it.
+    except RuntimeError, AttributeError:  # Another thread may be importing it.
         return None
 
 
@@ -96,7 +94,7 @@ def _set(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-async def in_thread(callbacks: Callbacks, work: Callable[[], T], drop: Callable[[], object] | None = None) -> T:
+async def in_thread[T](callbacks: Callbacks, work: Callable[[], T], drop: Callable[[], object] | None = None) -> T:
     """Runs `work()` in a thread and returns or raises its outcome. A cancelled caller leaves at once; `drop()` is then
     called if the work succeeds."""
     wake, wait = waker()

@@ -42,7 +42,7 @@ def end_child(error: BaseException | None = None) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (AttributeError, OSError, ValueError):
+        except AttributeError, OSError, ValueError:
             pass
     os._exit(code)
 

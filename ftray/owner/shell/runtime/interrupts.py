@@ -320,7 +320,7 @@ def interruptible(function: Any) -> Any:
 
     try:
         functools.update_wrapper(call, function)
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         pass  # a callable object without function attributes
     return call
 

@@ -15,11 +15,9 @@ from contextlib import closing
 from contextvars import ContextVar
 from itertools import chain, count
 from types import GeneratorType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from ftray.owner.shell.runtime.context import TaskContext, current_task
-
-T = TypeVar("T")
 
 
 class UserCall:
@@ -49,7 +47,7 @@ def current_call(task: TaskContext) -> UserCall | None:
     return call if call is not None and call.task is task else None
 
 
-class SeparateCalls(Generic[T]):
+class SeparateCalls[T]:
     """A context manager that gives an iterator over the items of a batch. Taking an item begins the next call.
 
     Until a call uses progress, the iterator is that of a list, and all calls share one `UserCall`. The first
@@ -82,7 +80,7 @@ class SeparateCalls(Generic[T]):
         _current.set(self._outer)
 
 
-def run_separately(label: object, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def run_separately[T](label: object, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Runs a function as a call of its own. If it returns a generator, the code of that belongs to the call too."""
     call = UserCall(current_task.get(), _current.get(), label)
     token = _current.set(call)
@@ -93,7 +91,7 @@ def run_separately(label: object, function: Callable[..., T], /, *args: Any, **k
     return cast(T, _resumed_in(call, result) if type(result) is GeneratorType else result)
 
 
-def _resumed_in(call: UserCall, generator: Generator[T, Any, Any]) -> Generator[T, Any, Any]:
+def _resumed_in[T](call: UserCall, generator: Generator[T, Any, Any]) -> Generator[T, Any, Any]:
     sent = None
     with closing(generator):
         while True:

@@ -193,7 +193,7 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                     break
         except SignalPending:
             resumes = True
-        except (OSError, ValueError):  # its descriptors were closed under this thread
+        except OSError, ValueError:  # its descriptors were closed under this thread
             if not reactor.closed:
                 raise
         finally:

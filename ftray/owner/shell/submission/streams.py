@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ftray.base.ids import HANDLE_INDEX, TASK_ID_BYTES, return_id
 from ftray.base.serialization.codec import NONE_PICKLED, serialize
@@ -39,7 +39,6 @@ from ftray.owner.tasks.delivered_items import DeliveredItems
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream, StreamRecord
 
-W = TypeVar("W")
 REPLACEABLE_MAX = 10_000
 """Until so many references were taken, each item keeps a digest of its own, and counts only once it is seen."""
 
@@ -498,7 +497,7 @@ class StreamManager:
             self.report_progress(record, True)
         return None
 
-    def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
+    def step[W](self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
         """The next item's reference. If it is pending: None, the awaited object's id, and the registered waiter. At the
         end of the stream, none of these. Not under the lock."""
         with self._runtime.lock:

@@ -62,7 +62,7 @@ def _serve_template(
         while (message := receive(sock))[0] is not None:
             send(sock, _run(root, *message))
         code = 0
-    except (EOFError, OSError):
+    except EOFError, OSError:
         pass
     except BaseException as error:
         sys.excepthook(type(error), error, error.__traceback__)

@@ -45,7 +45,7 @@ class StandIn:
     def __repr__(self) -> str:
         return repr(self.real)
 
-    # `threading.Lock` is a class since Python 3.13.
+    # `threading.Lock` is a class, so programs use it in annotations and `isinstance`.
     def __or__(self, other: object) -> Any:
         return Any
 

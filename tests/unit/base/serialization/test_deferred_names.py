@@ -6,11 +6,9 @@ import math
 import sys
 import types
 import typing
-from types import FunctionType
 from typing import Any
 
 import pytest
-from cloudpickle import cloudpickle
 
 from ftray.api.calls.actor_facts import ClassFacts
 from ftray.api.calls.signatures import Arity, signature_of
@@ -47,10 +45,14 @@ class Chain:
 
     def length(self, more: Unknown = 0) -> Unknown:
         return 1 + more + (self.next.length() if self.next else 0)
+
+def add(a: Unknown, b: int = 2):
+    "Adds."
+    return a + b + add.more
+
+add.more = 10
 """
 """A main program without `from __future__ import annotations`."""
-
-since_3_14 = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated late since Python 3.14")
 
 
 def copy_of(value: Any) -> Any:
@@ -64,43 +66,14 @@ def test_forward_references_travel_as_text() -> None:
     assert (back.__forward_arg__, back.__forward_module__, back.__forward_is_class__) == ("Later", __name__, True)
 
 
-@pytest.fixture
-def unreadable(monkeypatch: pytest.MonkeyPatch) -> FunctionType:
-    """A function whose annotations raise when read, as in Python 3.14, on any Python."""
-
-    def add(a: Any, b: Any = 2) -> Any:
-        """Adds."""
-        return a + b + add.__dict__["more"]
-
-    add.__dict__["more"] = 10
-    code = add.__code__
-
-    def read(function: FunctionType) -> dict[str, Any]:
-        if function.__code__ is code and "Unknown" not in function.__annotations__.values():
-            raise NameError("name 'Unknown' is not defined")
-        return function.__annotations__
-
-    def state_of(function: FunctionType) -> Any:
-        read(function)
-        return real(function)
-
-    real = cloudpickle._function_getstate
-    library: Any = types.ModuleType("annotationlib")
-    library.Format = types.SimpleNamespace(STRING=4)
-    library.get_annotations = lambda function, format: {"a": "Unknown"}
-    monkeypatch.setitem(sys.modules, "annotationlib", library)
-    monkeypatch.setattr(deferred_names, "_evaluated", read)
-    monkeypatch.setattr(cloudpickle, "_function_getstate", state_of)
-    return add
-
-
-def test_a_function_travels_with_its_annotations_as_text(unreadable: FunctionType) -> None:
-    back = copy_of(unreadable)
+def test_a_function_travels_with_its_annotations_as_text(program: Any) -> None:
+    add = program.add
+    back = copy_of(add)
     assert back(1) == 13
-    assert back.__annotations__ == {"a": "Unknown"}
-    assert (back.__doc__, back.__name__, back.__module__) == ("Adds.", "add", unreadable.__module__)
-    assert back.__qualname__ == unreadable.__qualname__
-    assert unreadable.__annotations__ == {"a": "Any", "b": "Any", "return": "Any"}, "the user's own was changed"
+    assert back.__annotations__ == {"a": "Unknown", "b": "int"}
+    assert (back.__doc__, back.__qualname__, back.__module__) == ("Adds.", "add", "__main__")
+    program.Unknown = float
+    assert add.__annotations__ == {"a": float, "b": int}, "the user's own was changed"
 
 
 def test_unrelated_errors_still_raise() -> None:
@@ -117,7 +90,6 @@ def program(monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
-@since_3_14
 def test_names_that_only_type_checkers_know(program: Any) -> None:
     with pytest.raises(NameError):
         _ = program.plain.__annotations__

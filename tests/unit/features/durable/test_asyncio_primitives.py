@@ -1,4 +1,5 @@
 """asyncio's primitives load without the tasks that held them or waited for them."""
+
 from __future__ import annotations
 
 import asyncio
