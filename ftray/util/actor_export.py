@@ -18,6 +18,7 @@ from typing import Any
 
 from ftray.base.origins import is_users_file
 from ftray.base.serialization.codec import deserialize_args
+from ftray.base.serialization.foreign_code import ClassUnpickler, is_foreign_class
 from ftray.exceptions import FtrayError
 from ftray.features.durable.log.records import DurableLog
 from ftray.features.durable.pickling.actor_state import StateCodec, load_map
@@ -140,12 +141,14 @@ def _attribute(owner: Any, name: str) -> Any:
 def _load_class(data: bytes, strict: bool) -> Any:
     """A class that was pickled by value."""
     try:
-        return _checked(pickle.loads(data), strict)
+        return _checked(ClassUnpickler(io.BytesIO(data)).load(), strict)
     except Exception:
         return _stand_in("UnknownClass")
 
 
 def _checked(found: Any, strict: bool) -> Any:
+    if is_foreign_class(found):
+        return _stand_in(found.__name__)
     code = getattr(getattr(found, "__setstate__", None), "__code__", None)
     if not strict or not isinstance(found, type) or code is None:
         return found

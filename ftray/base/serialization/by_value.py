@@ -50,6 +50,7 @@ from ftray.base.serialization.class_skeletons import (
     struct_annotations,
 )
 from ftray.base.serialization.deferred_names import annotations_of
+from ftray.base.serialization.foreign_code import PYTHON_MINOR, has_disarmed, runnable
 from ftray.base.serialization.instructions import codes_of
 from ftray.base.serialization.reached_code import closure_values
 from ftray.base.serialization.reductions import PROTOCOL
@@ -97,7 +98,7 @@ def reduced(parts: Any, thing: Any, left_out: tuple[tuple[str, str], ...] = ()) 
         source = source_of(thing.__code__)
         if source is not None:
             state[1][SOURCE] = source
-        return make_function, arguments, state, None, None, set_function_state
+        return make_function, (*arguments, PYTHON_MINOR), state, None, None, set_function_state
     if make in _ID_AT:
         skeleton = (make, arguments) if _is_old_copy(thing) else skeleton_of(thing)
         return make_class, skeleton, _class_state(thing, state[0]), None, None, set_class_state
@@ -352,7 +353,7 @@ def preset_class(made: type, attributes: dict[str, Any]) -> None:
 
 @stable_name
 def set_class_state(made: type, state: Any) -> None:
-    """Sets a class's attributes to the sender's, unless it was defined here or is kept.
+    """Sets a class's attributes to the sender's, unless it was defined here, is kept, or would lose working methods.
 
     With shared globals, an existing class's variables keep their values in this process.
     """
@@ -360,6 +361,8 @@ def set_class_state(made: type, state: Any) -> None:
     if arrivals is None or (_state.arrived is None and _state.is_kept is not None and _state.is_kept(made)):
         return
     *earlier, attributes, members = state
+    if arrivals and has_disarmed(attributes.values()):
+        return
     lacks_slots = "__slots__" in attributes and "__slots__" not in vars(made)
     if earlier and not arrivals:
         for abstract in earlier[-1]:
@@ -467,13 +470,15 @@ def received_definition(name: str) -> Any:
 
 
 @stable_name
-def make_function(code: CodeType, variables: dict[str, Any], name: Any, defaults: Any, closure: Any) -> Any:
+def make_function(
+    code: CodeType, variables: dict[str, Any], name: Any, defaults: Any, closure: Any, python_minor: int | None = None
+) -> Any:
     """A function whose attributes and global variables are set afterwards."""
     if _state.modules is not None:
         module = variables.get("__name__")
         if module is not None:
             variables = _state.modules.setdefault(module, variables)
-    return cloudpickle._make_function(code, variables, name, defaults, closure)
+    return cloudpickle._make_function(runnable(code, python_minor), variables, name, defaults, closure)
 
 
 @stable_name

@@ -24,6 +24,8 @@ INTERNAL = {
     "ftray:ObjectRef",  # Only ftray calls these two constructors.
     "ftray.actor:ActorClass",
     "ftray.runtime_env:RuntimeEnv.says_something",  # No manual named it.
+    "ftray.exceptions:E",  # These two were type variables.
+    "ftray.util.actor_pool:V",
     "ftray.exceptions:UserCodeException",  # No manual showed that it took the arguments of `TaskError`.
 }
 """Recorded entries that were never for programs, and have changed."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import copyreg
 import pickle
 import struct
+import sys
 from collections.abc import Callable, Mapping
 from io import BytesIO
 from typing import Any
@@ -24,6 +25,7 @@ from typing import Any
 from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.codec import attempt
 from ftray.base.serialization.diagnostics import explain
+from ftray.base.serialization.foreign_code import ClassUnpickler, is_foreign_class
 from ftray.base.serialization.pickler import context, loading_refs, registered
 from ftray.base.serialization.reached_code import Reach, UserCode
 from ftray.base.serialization.reductions import PROTOCOL
@@ -111,7 +113,19 @@ class _StateUnpickler(pickle.Unpickler):
         if (module, name) == (actor_class.__module__, actor_class.__name__):
             cls = self._cls
             return lambda: cls
-        return self._rows.stand_ins.get((module, name)) or (self._find or super().find_class)(module, name)
+        found = self._rows.stand_ins.get((module, name)) or (self._find or super().find_class)(module, name)
+        return self._load_class if found is pickle.loads else found
+
+    def _load_class(self, pickled: bytes) -> Any:
+        """A class that another version of Python has stored gives way to its namesake in the actor's code."""
+        stored = ClassUnpickler(BytesIO(pickled)).load()
+        if not is_foreign_class(stored):
+            return stored
+        mentioned = [each.value for each in Reach(UserCode(self._cls), [self._cls]).variables.values()]
+        for value in (*mentioned, *getattr(sys.modules.get(self._cls.__module__), "__dict__", {}).values()):
+            if isinstance(value, type) and value.__qualname__ == stored.__qualname__ and not is_foreign_class(value):
+                return value
+        return stored
 
 
 class StateCodec:

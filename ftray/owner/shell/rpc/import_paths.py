@@ -26,7 +26,7 @@ import msgspec
 
 from ftray.base import system
 from ftray.base.import_lock import ImportLockReleased
-from ftray.base.wire.handshake import PYTHON_MINOR, python_mismatch
+from ftray.base.wire.handshake import PYTHON_MINOR
 from ftray.base.wire.paths import encode_path, received
 from ftray.base.wire.peer_messages import PeerHello, PeerQuery
 from ftray.exceptions import FtrayError
@@ -187,9 +187,12 @@ def unstamped(data: bytes) -> bytes:
     if not end:
         return data
     stamp = msgspec.msgpack.decode(data[1 + LENGTH_BYTES : end], type=Stamp)
-    minor = stamp.python_minor or PYTHON_MINOR  # Functions in old journals state none.
-    if mismatch := python_mismatch("this worker", "the program that defined its code", minor):
-        raise FtrayError(mismatch)  # as for a detached actor after the cluster was restarted with another Python
+    if stamp.python_minor not in (0, PYTHON_MINOR):  # Functions in old journals state none.
+        raise FtrayError(
+            f"the cluster now runs Python 3.{PYTHON_MINOR}, but this code was stored by Python 3.{stamp.python_minor}, "
+            "and cannot run on another minor version. Create the actor again, or give a durable one its class with "
+            "`ftray restart-actor --class`"
+        )
     if stamp.paths:
         adopt(stamp.paths)
     if _state.finder is not None:
