@@ -20,6 +20,16 @@ from ftray.base.wire.task_messages import TaskOptions
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
 """Special methods that other code probes for on a handle, or that make no sense as remote calls. (The first one
 computes the class's annotations.)"""
+_FIELDS_OF_OPTIONS = {
+    "accept_differences": "accept_differences",
+    "checkpoint": "checkpoint",
+    "concurrency_group": "group",
+    "idempotent": "idempotent",
+    "max_task_retries": "max_task_retries",
+    "name": "name",
+    "read_only": "read_only",
+}
+"""The options that need no conversion -> their fields in `MethodFacts`."""
 
 
 class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
@@ -46,22 +56,13 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
 
     def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
         """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
-        changes: dict[str, Any] = {}
+        changes = {field: options[name] for name, field in _FIELDS_OF_OPTIONS.items() if options.get(name) is not None}
         if options.get("num_returns") is not None:
             changes["num_returns"] = return_count(options, None)
-        if options.get("concurrency_group") is not None:
-            changes["group"] = options["concurrency_group"]
-        if options.get("max_task_retries") is not None:
-            changes["max_task_retries"] = options["max_task_retries"]
         if options.get("retry_exceptions") is not None:
             changes["retry_exceptions"] = exception_names(options["retry_exceptions"])
         if options.get("retry_delay_s") is not None:
             changes["retry_delay_s"] = float(options["retry_delay_s"])
-        if options.get("name") is not None:
-            changes["name"] = options["name"]
-        changes.update((name, True) for name in ("read_only", "checkpoint", "idempotent") if options.get(name))
-        if options.get("accept_differences") is not None:
-            changes["accept_differences"] = options["accept_differences"]
         if (ahead_max := backpressure_limit(options, -1)) >= 0:
             changes["ahead_max"] = ahead_max
         return msgspec.structs.replace(self, **changes)
