@@ -31,7 +31,7 @@ from ftray.api.calls.options import (
     labels_of,
     resource_needs,
 )
-from ftray.api.calls.placing import is_placed, placing_of, with_fallback
+from ftray.api.calls.placing import environment_for, is_placed, placing_of, portable_options, with_fallback
 from ftray.api.calls.redefinitions import Watch, watch_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.entry import OWN_THREADS, get_core, running_core
@@ -52,7 +52,7 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
 from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
@@ -342,11 +342,7 @@ class ActorClass(Makes[T, P]):
         detached = _is_detached(core, options)
         max_restarts = actor_facts.restart_limit(options, "max_restarts")
         name = options.get("name") or ""
-        environment = core.runtime.environment
-        if options.get("runtime_env"):
-            from ftray.driver.packaging import environment_of
-
-            environment = environment_of(core, options["runtime_env"])
+        environment = environment_for(core, options)
         placing = placing_of(
             with_fallback(core, options, 0.0), resource_needs(options, 0.0), f"the remote class {facts.class_name}"
         )
@@ -374,7 +370,8 @@ class ActorClass(Makes[T, P]):
             directory=core.runtime.directory.for_call(system.wall_time()) or "",
             ancestry=b"" if detached else core.repetitions.ancestry_in(core.runtime.context()),
         )
-        registration: dict[str, Any] = dict(  # noqa: C408
+        where = Where(soft=True, hard=placing.where.hard if placing.where else ()) if placing.spread else placing.where
+        return creation, RegisterLateActor(
             actor_id=actor_id,
             job_id=core.runtime.job_id,
             owner_worker_id=None if detached else core.runtime.worker_id,
@@ -386,9 +383,8 @@ class ActorClass(Makes[T, P]):
             detached=detached,
             resources=placing.needs,
             get_if_exists=bool(options.get("get_if_exists")),
+            where=where,
         )
-        where = Where(soft=True, hard=placing.where.hard if placing.where else ()) if placing.spread else placing.where
-        return creation, RegisterLateActor(where=where, **registration)
 
     # --- standing for the plain class ---------------------------------------------------------------------------------
 
@@ -457,12 +453,7 @@ class ActorClass(Makes[T, P]):
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = self._ftray_options
-        if options.get("runtime_env"):
-            from ftray.driver.packaging import portable
-
-            options = portable(options, core_or_none())
-        return ActorClass, (self.__wrapped__, options), self.__doc__
+        return ActorClass, (self.__wrapped__, portable_options(self._ftray_options)), self.__doc__
 
     def __setstate__(self, doc: str | None) -> None:
         self.__doc__ = doc

@@ -16,7 +16,7 @@ import msgspec
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.copies import check_nodes
 from ftray.api.calls.options import check_task_options, resource_needs, retry_limits, return_count, task_options
-from ftray.api.calls.placing import Placing, is_placed, placing_of, with_fallback
+from ftray.api.calls.placing import Placing, environment_for, is_placed, placing_of, portable_options, with_fallback
 from ftray.api.calls.redefinitions import Watch
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute
@@ -29,7 +29,7 @@ from ftray.base.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError
-from ftray.features.core import Core, core_or_none, process
+from ftray.features.core import Core, process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling
@@ -154,11 +154,7 @@ class RemoteFunction(Runs[F]):
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
         is_plain = retriable and options.copies == 1 and checkpointing is None and core.outbox is None
         may_slice = is_plain and config.pack_returns and num_returns >= SLICES_MIN
-        environment = core.runtime.environment
-        if self._options.get("runtime_env"):
-            from ftray.driver.packaging import environment_of
-
-            environment = environment_of(core, self._options["runtime_env"])
+        environment = environment_for(core, self._options)
         self._ftray_class = _scheduling_class(core, info.name, placing, environment, retriable)
         if checkpointing is not None:
             checkpointing.set_environment(environment)
@@ -309,12 +305,7 @@ class RemoteFunction(Runs[F]):
         return getattr(self._function, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = self._options
-        if options.get("runtime_env"):
-            from ftray.driver.packaging import portable
-
-            options = portable(options, core_or_none())
-        return RemoteFunction, (self._function, options)
+        return RemoteFunction, (self._function, portable_options(self._options))
 
     def __repr__(self) -> str:
         return f"<remote function {self._function.__qualname__}>"

@@ -1,4 +1,4 @@
-"""Translates task and actor options into scheduling constraints: resources, nodes, a placement group.
+"""Translates task and actor options into constraints: resources, nodes, a placement group, a runtime environment.
 
 Role: checks and translation. It runs once per option set, on a function's first call in a session.
 """
@@ -19,7 +19,7 @@ from ftray.api.strategies import (
 from ftray.base.ids import BUNDLE, GROUP_ID_BYTES, group_resource
 from ftray.base.wire.placement import SPILLS, Where, is_driver_node, labels_of
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.features.core import Core
+from ftray.features.core import Core, core_or_none
 from ftray.owner.shell.gcs_queries import node_rows
 from ftray.owner.shell.runtime.state import current
 
@@ -169,3 +169,21 @@ def with_fallback(core: Core, options: Mapping[str, Any], default_cpus: float) -
         if any(where.allows(b"", labels) for labels in able):
             return {**options, "label_selector": selector}
     return options
+
+
+def environment_for(core: Core, options: Mapping[str, Any]) -> str:
+    """The encoded runtime environment of a task or actor. Call it without the lock. Raises as `environment_of` does."""
+    if not options.get("runtime_env"):
+        return core.runtime.environment
+    from ftray.driver.packaging import environment_of  # Most programs start sooner without it.
+
+    return environment_of(core, options["runtime_env"])
+
+
+def portable_options(options: dict[str, Any]) -> dict[str, Any]:
+    """The options for the pickle of a remote function or class, in which local paths would mean nothing."""
+    if not options.get("runtime_env"):
+        return options
+    from ftray.driver.packaging import portable
+
+    return portable(options, core_or_none())

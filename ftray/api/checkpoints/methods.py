@@ -23,6 +23,7 @@ import msgspec
 from ftray.api.actor_handles import ActorHandle
 from ftray.api.calls.actor_facts import MethodFacts
 from ftray.api.calls.arguments import serialize_code
+from ftray.api.calls.placing import environment_for
 from ftray.api.checkpoints.evidence import caller_of, probe, site_of, source_of, substitute
 from ftray.api.checkpoints.footprints import checks_for
 from ftray.api.checkpoints.function_keys import Code, hash_arguments
@@ -132,11 +133,7 @@ def _key_of(
     inputs: list[bytes] = []
     hasher = Fingerprinter(partial(substitute, inputs))
     constructed = combine(hash_arguments(hasher, *arguments), *_identify(core, inputs), _directory(core).encode())
-    environment = core.runtime.environment
-    if options.get("runtime_env"):
-        from ftray.driver.packaging import environment_of
-
-        environment = environment_of(core, options["runtime_env"])
+    environment = environment_for(core, options)
     classes = list(hasher.classes)
     for method, facts in marked.items():
         name = f"{kind.__qualname__}.{method}"
