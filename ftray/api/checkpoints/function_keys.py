@@ -22,7 +22,9 @@ from ftray.features.checkpoints.fingerprint import (
     inputs_of,
 )
 from ftray.features.checkpoints.first_keys import FirstFingerprinter
-from ftray.features.checkpoints.tally import NOT_STORED, Profile, profile_record, why_missing
+from ftray.features.checkpoints.requests import Address
+from ftray.features.checkpoints.session import checkpoints_of
+from ftray.features.checkpoints.tally import NOT_STORED, Profile, decode_profile, profile_record, why_missing
 from ftray.features.core import Core
 from ftray.runtime_env import decode
 
@@ -58,15 +60,17 @@ def _environment_part(own: str, inherited: str, mentioned: set[str], with_files:
 
 
 class Code:
-    """The hash of a function, or of its `version`. `profile` is None if it had no checkpoints. Raises UnstableError."""
+    """The hash of a function, or of its `version`. Asks `driver` for its profile. Raises UnstableError."""
 
     def __init__(
-        self, core: Core, function: Any, name: str, count: int, version: str | int | None, profile: Profile | None
+        self, core: Core, function: Any, name: str, count: int, version: str | int | None, driver: Address
     ) -> None:
         self._name = name
         self._count = count
         self._version = version
-        self._profile = profile
+        earlier = checkpoints_of(core).requests.ask(driver, "profile", name)
+        self._profile = profile = None if earlier is None else decode_profile(earlier)
+        """None if the function had no checkpoints."""
         if version is None:
             hasher = code_hasher(core)
             self.digest = hasher.digest(function)

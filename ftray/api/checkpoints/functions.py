@@ -27,7 +27,7 @@ from ftray.api.checkpoints.evidence import (
 )
 from ftray.api.checkpoints.footprints import checks_for, examine_files
 from ftray.api.checkpoints.function_keys import Code, first_hasher, hash_arguments
-from ftray.api.checkpoints.runner import Runner, hash_first, hash_value, joined
+from ftray.api.checkpoints.runner import Runner, hash_first, hash_value, joined, warn_not_checkpointed
 from ftray.base import system
 from ftray.base.serialization.reductions import SCALARS
 from ftray.driver.restarts import begin_series, restart_of
@@ -47,7 +47,6 @@ from ftray.features.checkpoints.reporter import Source
 from ftray.features.checkpoints.requests import Address, Job
 from ftray.features.checkpoints.session import checkpoints_of
 from ftray.features.checkpoints.store import CheckpointStore
-from ftray.features.checkpoints.tally import decode_profile
 from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
@@ -179,12 +178,10 @@ class Submitter:
         self._hashers = cache(lambda hasher: make_remote(hasher, {**placed, "max_calls": 0}))
 
     def _hash_code(self, function: Any) -> Code | None:
-        earlier = self._checkpoints.requests.ask(self._job.driver, "profile", self._name)
-        profile = None if earlier is None else decode_profile(earlier)
         try:
-            return Code(self._core, function, self._name, self._count, self._version, profile)
+            return Code(self._core, function, self._name, self._count, self._version, self._job.driver)
         except UnstableError as error:
-            self._warn("code", str(error))
+            warn_not_checkpointed(self._core, self._name, "code", str(error))
             return None
 
     def set_environment(self, environment: str) -> None:
@@ -216,11 +213,6 @@ class Submitter:
             lambda ref: hashers(hash_first).remote(ref),
             *shared,
         )
-
-    def _warn(self, topic: str, why: str) -> None:
-        with self._core.runtime.lock:
-            self._checkpoints.calls.warn(self._name, topic, why)
-            self._core.runtime.flush()
 
     def prepare(
         self, context: TaskContext, args: Args, kwargs: dict[str, Any], directory: str
@@ -262,13 +254,13 @@ class Submitter:
         scope = self._checkpoints.scopes[b""] if context is self._of_driver else scope_of(core, self._job, context)
         if scope is None:
             if self._marked:
-                self._warn("scope", NO_NAME)
+                warn_not_checkpointed(core, self._name, "scope", NO_NAME)
             return NO_SCOPE, None
         if self._function is not None:
             try:
                 call = make_call(self._function, scope, args, kwargs, next(self._placeholders))
             except UnstableError as error:
-                self._warn("arguments", str(error))
+                warn_not_checkpointed(core, self._name, "arguments", str(error))
             else:
                 return call.ticket, partial(self._submit, call)
         summary = sketch(args, kwargs)

@@ -28,7 +28,15 @@ from ftray.api.checkpoints.evidence import caller_of, probe, site_of, source_of,
 from ftray.api.checkpoints.footprints import checks_for
 from ftray.api.checkpoints.function_keys import Code, hash_arguments
 from ftray.api.checkpoints.functions import NO_NAME, job_of, make_call, scope_of
-from ftray.api.checkpoints.runner import ACTOR_COUNT, TICKET, Runner, hash_first, hash_value, joined
+from ftray.api.checkpoints.runner import (
+    ACTOR_COUNT,
+    TICKET,
+    Runner,
+    hash_first,
+    hash_value,
+    joined,
+    warn_not_checkpointed,
+)
 from ftray.api.task_function import RemoteFunction
 from ftray.base import system
 from ftray.base.serialization.reductions import Call as LoadsAs
@@ -40,7 +48,6 @@ from ftray.features.checkpoints.keys import NO_SCOPE, placeholders
 from ftray.features.checkpoints.reporter import Source
 from ftray.features.checkpoints.requests import Job
 from ftray.features.checkpoints.session import checkpoints_of
-from ftray.features.checkpoints.tally import decode_profile
 from ftray.features.core import Core, get_core
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer
@@ -103,7 +110,7 @@ def export_actor(
         key = _key_of(core, _ActorKey(job, source, {}), kind, options, marked, arguments) if marked else b""
     except UnstableError as error:
         for name in marked:
-            _warn(core, f"{kind.__qualname__}.{name}", "code", str(error))
+            warn_not_checkpointed(core, f"{kind.__qualname__}.{name}", "code", str(error))
     runner.sleeps = bool(key) and not is_detached
     code = LoadsAs(getattr, runner, "_function") if core.runtime.endpoint else kind
     info, data = serialize_code(core, code, kind.__name__)
@@ -139,9 +146,7 @@ def _key_of(
         name = f"{kind.__qualname__}.{method}"
         function = getattr(kind, method)
         version = function.__ftray_method_options__.get("checkpoint_version")
-        earlier = checkpoints.requests.ask(actor.job.driver, "profile", name)
-        profile = None if earlier is None else decode_profile(earlier)
-        code = Code(core, kind if version is None else function, name, facts.num_returns, version, profile)
+        code = Code(core, kind if version is None else function, name, facts.num_returns, version, actor.job.driver)
         key, _, history = code.keys(environment, core.runtime.environment)
         label = combine(key.label, constructed)
         actor.methods[method] = _MethodKey(name, Key(label, key.code), history, version is not None)
@@ -184,12 +189,6 @@ def _hashing_with(hasher: Callable[[Any], Identity]) -> HashRemotely:
 @lru_cache(maxsize=1024)
 def _decode(key: bytes) -> _ActorKey:
     return msgspec.msgpack.decode(key[KEY_BYTES:], type=_ActorKey)
-
-
-def _warn(core: Core, name: str, topic: str, why: str) -> None:
-    with core.runtime.lock:
-        checkpoints_of(core).calls.warn(name, topic, why)
-        core.runtime.flush()
 
 
 # --- calling ----------------------------------------------------------------------------------------------------------
@@ -254,7 +253,7 @@ def _call_of(
             raise UnstableError(state if isinstance(state, str) else NO_NAME)
         return make_call(function, scope, args, kwargs, next(placeholders(system.urandom(16))))
     except UnstableError as error:
-        _warn(core, function.name, "arguments", str(error))
+        warn_not_checkpointed(core, function.name, "arguments", str(error))
         return None
 
 

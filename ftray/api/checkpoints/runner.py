@@ -49,9 +49,8 @@ SMALL_BYTES = 512
 ACTOR_COUNT = -100
 """In place of the number of results, in a `Runner` that carries an actor's class."""
 TICKET = "ftray ticket"
-"""The keyword under which a call of an actor may have a `MethodTicket`."""
-MethodTicket = tuple[int, int, bytes, bytes]
-"""A call's ticket and number of results, and its caller's hashes of the actor's state before and after it."""
+"""The keyword under which a call of an actor may have a tuple: its ticket, its number of results, and its caller's
+hashes of the actor's state before and after it."""
 OTHER_STATE = (
     "its actor has restarted since an earlier call with arguments, or such a call has failed, has run meanwhile, "
     "or came from another process. Mark methods that change nothing with @ftray.method(read_only=True)"
@@ -68,6 +67,13 @@ def joined(core: Core, job: Job) -> Checkpoints:
     if checkpoints.job is None:
         checkpoints.join(core, job, hash_value, hash_first)
     return checkpoints
+
+
+def warn_not_checkpointed(core: Core, function: str, topic: str, why: str) -> None:
+    """`CheckpointedCalls.warn`, for a caller that does not hold the lock."""
+    with core.runtime.lock:
+        checkpoints_of(core).calls.warn(function, topic, why)
+        core.runtime.flush()
 
 
 @stable_name
@@ -354,9 +360,7 @@ class _Running:
         except SerializationError:
             return values  # which fails as for any task
         if any(each.refs or not results.is_storable(each.inband) for each in packed):
-            with core.runtime.lock:
-                checkpoints.calls.warn(self._name, "result", results.BOUND_TO_SESSION)
-                core.runtime.flush()
+            warn_not_checkpointed(core, self._name, "result", results.BOUND_TO_SESSION)
             return values
         room = min(RECORD_BYTES, core.runtime.config.inline_bytes_max)
         stored = []
