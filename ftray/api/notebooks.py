@@ -19,6 +19,7 @@ from ftray.api.display.tracebacks import format_uncaught, is_shortened
 from ftray.api.reloading import EditedModules, use_edited_code
 from ftray.base import system
 from ftray.base.ids import TASK_ID_BYTES
+from ftray.base.wire.threads import start_thread
 from ftray.driver.project_sending import project_has_grown
 from ftray.driver.unfinished_work import describe
 from ftray.exceptions import FtrayError
@@ -80,8 +81,7 @@ class Notebook:
             self._interrupted.intersection_update(core.submitter.table.by_id)
         if self._interrupted:
             self._cell_ended = system.Event()
-            arguments = core, set(self._interrupted), self._cell_ended
-            system.Thread(target=_watch, args=arguments, name="ftray-notebook", daemon=True).start()
+            start_thread("ftray-notebook", _watch, core, set(self._interrupted), self._cell_ended)
 
     def _after_cell(self, result: Any) -> None:
         self._cell_ended.set()

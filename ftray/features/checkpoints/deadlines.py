@@ -50,7 +50,7 @@ def result_of[T](outcome: T | Exception) -> T:
     return outcome
 
 
-def _start(work: Callable[[], object]) -> None:
+def start_or_run(work: Callable[[], object]) -> None:
     try:
         start_thread("ftray-checkpoint-io", work)
     except RuntimeError:  # There is no thread to be had.
@@ -66,7 +66,7 @@ class BoundedStorage:
     def call[T](self, request: Callable[[], T], size_bytes: int = 0, limit_s: float = 0.0) -> T:
         """A request that transfers much, or has `limit_s`, gets more time while the directory answers others."""
         outcomes: system.SimpleQueue[T | Exception] = system.SimpleQueue()
-        _start(lambda: outcomes.put(_outcome(request)))
+        start_or_run(lambda: outcomes.put(_outcome(request)))
         outcome = self._next(outcomes, limit_s + size_bytes / BYTES_PER_S_MIN)
         if isinstance(outcome, Exception):
             try:
@@ -85,7 +85,7 @@ class BoundedStorage:
                 break
             if tick % 10 == 2 and extra_s >= ANSWER_S / 10:
                 answered = []
-                _start(partial(self._ping, answered))
+                start_or_run(partial(self._ping, answered))
         raise no_answer(system.monotonic() - started_s)
 
     def _ping(self, answered: list[float]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ftray.base import system
-from ftray.base.wire.threads import start_thread
+from ftray.features.checkpoints.deadlines import start_or_run
 
 Change = Callable[[], None]
 """Writes or deletes a file, and handles its own errors."""
@@ -57,13 +57,10 @@ class PacedChanges:
                 return
             if is_early := self._recent.remaining_s(name) > 0:
                 self._delayed[name] = change
-        if not is_early:
+        if is_early:
+            start_or_run(partial(self._make_delayed, name))
+        else:
             self._make(name, change)
-            return
-        try:
-            start_thread("ftray-checkpoint-io", partial(self._make_delayed, name))
-        except RuntimeError:  # There is no thread to be had.
-            self._make_delayed(name)
 
     def _make(self, name: str, change: Change) -> None:
         change()
