@@ -143,22 +143,16 @@ class LocalCore(Core):
                 "resources": here.needs if here is not None else {},
             }
             return {"node": {"labels": node.labels}, "leases": [row]}
-        if what == q.GetMemory.what:
-            return {"objects": [], "processes": []}  # there is no object store
-        if what == q.GetStartTimes.what:
-            return {}  # no process has been started
-        if what == q.GetProcessUsage.what:
-            return {"processes": [], "total": 0, "functions": {}, "tasks": {}}
-        if what == q.GetPeers.what:
-            return {"node_id": self.runtime.node_id.hex()}
-        if what == q.GetTimeline.what:
-            return {
-                "node_pid": os.getpid(),
-                "node_id": self.runtime.node_id.hex(),
-                "left": [],
-                "processes": [],
-                "ended": [],
-            }
+        node_id = self.runtime.node_id.hex()
+        empty_answers = {  # There is no object store, and no process has been started.
+            q.GetMemory.what: {"objects": [], "processes": []},
+            q.GetStartTimes.what: {},
+            q.GetProcessUsage.what: {"processes": [], "total": 0, "functions": {}, "tasks": {}},
+            q.GetPeers.what: {"node_id": node_id},
+            q.GetTimeline.what: {"node_pid": os.getpid(), "node_id": node_id, "left": [], "processes": [], "ended": []},
+        }
+        if what in empty_answers:
+            return empty_answers[what]
         raise FtrayError(f"there is no node to ask for {what!r}: with local_mode=True, everything runs in this process")
 
     def _available(self, total: Mapping[str, float]) -> dict[str, float]:
