@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from ftray.base import system
@@ -319,7 +320,5 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
 
 
 def _unlink(endpoint: str) -> None:
-    try:
+    with suppress(OSError):
         system.unlink(endpoint.partition(":")[2])
-    except OSError:
-        pass

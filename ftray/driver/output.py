@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from ftray.base import system
@@ -45,10 +46,8 @@ class OutputPrinter:
             return
         self._queue.put(message)
         if self._thread is None:
-            try:
+            with suppress(RuntimeError):  # The next message retries, and `close` prints the rest.
                 self._thread = start_thread("ftray-output", self._run)
-            except RuntimeError:
-                pass  # the next message retries, and `close` prints the rest
 
     def close(self) -> None:
         """Prints the queued lines, then stops the thread."""
@@ -116,8 +115,6 @@ def write(lines: Iterable[OutputLine], dropped: int, screen: Screen) -> None:
         mine = [line for line in folded if abs(line.stream) == number]
         text = screen.text(mine, columns, colours) if mine else ""
         if text:
-            try:
+            with suppress(OSError, ValueError):
                 target.write(text)
                 target.flush()
-            except OSError, ValueError:
-                pass
