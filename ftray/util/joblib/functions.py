@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any
 
 from ftray.base.serialization.codec import serialize
-from ftray.base.serialization.reductions import SCALARS
+from ftray.base.serialization.reductions import SCALARS, Call
 from ftray.exceptions import SerializationError
 from ftray.util.batches import is_plain_function
 
@@ -26,16 +26,6 @@ def argument_types(batch: Any) -> set[type]:
     positional, named = map(itemgetter(1), batch.items), map(itemgetter(2), batch.items)
     values = chain(chain.from_iterable(positional), chain.from_iterable(each.values() for each in filter(None, named)))
     return set(map(type, values))
-
-
-class _Pickled:
-    """Unpickles as the function whose pickle it holds."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self._data,)
 
 
 class LastFunction:
@@ -65,4 +55,4 @@ def _sent_form(function: Any) -> Any:
         pickled = serialize(function)
     except SerializationError:  # The batch reports it.
         return function
-    return function if pickled.refs or pickled.buffers else _Pickled(pickled.inband)
+    return function if pickled.refs or pickled.buffers else Call(pickle.loads, pickled.inband)

@@ -19,6 +19,7 @@ from cloudpickle import cloudpickle
 
 from ftray.base.serialization import by_value
 from ftray.base.serialization.pickler import Pickler
+from ftray.base.serialization.reductions import Call
 from ftray.util.processes.inheritance import DEFINITIONS, MAIN_NAMES, Inheritance, has_own_module, main_globals, own
 
 
@@ -50,7 +51,7 @@ class ValuePickler(Pickler):
         used, state[1]["__globals__"] = state[1]["__globals__"], {}
         sent = used.items() if module in MAIN_NAMES and not inheritance.is_worker else ()
         variables = {name: value for name, value in sent if not inheritance.has(name, value)}
-        return make, (code, _GlobalsOf(module), *arguments), (state, variables), None, None, _set_function_state
+        return make, (code, Call(_globals_of, module), *arguments), (state, variables), None, None, _set_function_state
 
 
 def _is_picklable(value: object) -> bool:
@@ -67,20 +68,11 @@ class _Sink:
         pass
 
 
-class _GlobalsOf:
-    """Loads as the globals of a module in the reader."""
-
-    def __init__(self, module: str) -> None:
-        self._module = "__main__" if module in MAIN_NAMES else module
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _globals_of, (self._module,)
-
-
 def _globals_of(module: str) -> dict[str, Any]:
+    """The globals of a module in the reader."""
     if own.inheritance is not None:
         by_value.share_globals()  # A class that arrives again then keeps what the worker has assigned to it.
-    return main_globals() if module == "__main__" else vars(import_module(module))
+    return main_globals() if module in MAIN_NAMES else vars(import_module(module))
 
 
 def _find(name: str) -> Any:

@@ -15,6 +15,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice, starmap
 from multiprocessing.util import Finalize
 from time import perf_counter
@@ -72,16 +73,12 @@ class Initializer:
 
     def __reduce__(self) -> tuple[Any, ...]:
         packed = self._packer.pack(self._call, uses_files=False)
-        return _PickledInitializer, ((packed.data, [], bool(packed.refs)),)
+        return partial, (_run_pickled_initializer, (packed.data, [], bool(packed.refs)))
 
 
-class _PickledInitializer:
-    def __init__(self, wire: Wire) -> None:
-        self._wire = wire
-
-    def __call__(self) -> None:
-        function, args = unpack(self._wire, [])
-        function(*args)
+def _run_pickled_initializer(wire: Wire) -> None:
+    function, args = unpack(wire, [])
+    function(*args)
 
 
 class Role:
