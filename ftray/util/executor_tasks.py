@@ -71,7 +71,7 @@ from ftray.util.executor_futures import (
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
 from ftray.util.inheritance import Inheritance, Place, assigned_globals
 from ftray.util.own_workers import EXECUTOR_VARIABLE, end_workers
-from ftray.util.pool_values import pack, sent_without, writable
+from ftray.util.pool_values import pack, sent, writable
 
 AHEAD_US = 4000
 """Measured run time dispatched per worker, including the running call."""
@@ -255,8 +255,8 @@ class Engine(CallEngine[Call]):
             known = Target(self.remote_for(name_of(function), chunked), None)
             if stays:
                 known.share = self.inheritance and self.inheritance.share_of(function)
-                sent = function if self.inheritance is None else sent_without(self.left_out, function)
-                data: Any = serialize_function(sent)[0]
+                to_pickle = function if self.inheritance is None else sent(function, self.left_out)
+                data: Any = serialize_function(to_pickle)[0]
                 known.sent = data if len(data) <= INLINE_BYTES_MAX else put(data)
             self.targets[chunked][key] = known
         if stays:
@@ -341,7 +341,7 @@ class Engine(CallEngine[Call]):
     def sent_argument(self, value: Any) -> Any:
         """A task resolves a reference, and stores a large array once for all calls, only if it is not wrapped."""
         is_bare = isinstance(value, ObjectRef) or (is_ndarray(type(value)) and not value.dtype.hasobject)
-        return value if is_bare else sent_without(self.left_out, value)
+        return value if is_bare else sent(value, self.left_out)
 
     # --- the thread --------------------------------------------------------------------------------------------------
 

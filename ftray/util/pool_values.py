@@ -41,13 +41,9 @@ class MachineBoundError(SerializationError):
     """An object works only in the processes or on the machine of its program."""
 
 
-def sent(value: Any) -> Any:
-    """Returns what to pickle in place of a value. It loads as that value."""
-    return value if _has_only_scalars(value, 2) else WithReducer(value, reduce_value)
-
-
-def sent_without(left_out: tuple[tuple[str, str], ...], value: Any) -> Any:
-    """Like `sent`, but the functions in the value lack these globals."""
+def sent(value: Any, left_out: tuple[tuple[str, str], ...] = ()) -> Any:
+    """Returns what to pickle in place of a value. It loads as that value, whose functions lack the globals in
+    `left_out`."""
     return value if _has_only_scalars(value, 2) else WithReducer(value, reduce_value, left_out)
 
 
@@ -65,7 +61,7 @@ def _has_only_scalars(value: Any, depth: int) -> bool:
 
 def pack(core: Core, value: Any, what: str, left_out: tuple[tuple[str, str], ...] = ()) -> Packed:
     """Pickles a value as it is now. It becomes an object if it is large, or holds references that must be counted."""
-    pickled = serialize(sent_without(left_out, value), what)
+    pickled = serialize(sent(value, left_out), what)
     if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
         return ObjectRef(core.objects.put(pickled), core.objects)
     return pickled.to_bytes()

@@ -66,7 +66,7 @@ from ftray.util.multiprocessing.worker import (
     PoolWorker,
     pickle_if_small,
 )
-from ftray.util.pool_values import pack, sent_without
+from ftray.util.pool_values import pack, sent
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -108,7 +108,7 @@ class Engine(CallEngine[Effect]):
         """`setup` is an initializer with its arguments. A `max_retries` of -1 sets no limit."""
         core = get_core()
         self._left_out, unpicklable = assigned_globals(setup[0]) if setup else ((), ())
-        initializer = setup and dump_inband(sent_without(unpicklable, setup))
+        initializer = setup and dump_inband(sent(setup, unpicklable))
         if initializer and Scan(initializer).sets_variables():  # It runs too late to change workers.
             environment = with_variable(actor_options.get("runtime_env"), PRELOAD_VARIABLE, "0")
             actor_options = {**actor_options, "runtime_env": environment}
@@ -139,10 +139,10 @@ class Engine(CallEngine[Effect]):
         packed = self._functions.get(function) if plain else None
         if packed is None:
             share = self._inheritance.share_of(function)
-            sent = sent_without(self._left_out, function)
-            pickled = serialize(sent, f"function {getattr(function, '__qualname__', function)}")
+            to_pickle = sent(function, self._left_out)
+            pickled = serialize(to_pickle, f"function {getattr(function, '__qualname__', function)}")
             if pickled.refs:
-                return Function(sent, None, share=share)  # an argument, so that its references are counted
+                return Function(to_pickle, None, share=share)  # an argument, so that its references are counted
             packed = Function(self._stored_if_large(pickled.to_bytes()), plain, share=share)
             if plain:
                 self._functions[function] = packed
@@ -191,7 +191,7 @@ class Engine(CallEngine[Effect]):
             self.submit_job(result, [batch])
             return result.outcome()
         try:
-            reply = self._call(worker, "run", run, CALL, sent_without(self._left_out, items))
+            reply = self._call(worker, "run", run, CALL, sent(items, self._left_out))
         except BaseException as error:
             self._finish(run)
             if isinstance(error, Exception) and not raised_by_handler(error):
