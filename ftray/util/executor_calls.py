@@ -17,26 +17,25 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from ftray.base import system
-from ftray.base.serialization.codec import deserialize
 from ftray.base.serialization.reductions import SCALARS
-from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately
 from ftray.util.batches import name_of
 from ftray.util.inheritance import Heir, Share
 from ftray.util.own_workers import reserve_worker
-from ftray.util.pool_values import Packed, sent, unpack, writable
+from ftray.util.pool_values import Packed, load_function, sent, unpack, writable
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""
 EXECUTORS_MAX = 8
 """Number of executors whose state a worker remembers."""
 
-_functions: OrderedDict[bytes, Callable[..., Any]] = OrderedDict()
+_load_cached = lru_cache(FUNCTIONS_MAX)(load_function)
 
 
 class _Served:
@@ -113,19 +112,8 @@ def _run_initializer(function: Callable[..., Any] | None, args: tuple[Any, ...])
 def _prepared(function: Any) -> Any:
     """Loads a function that is a pickle. Makes errors and logs name it rather than the wrapper."""
     if type(function) is bytes:
-        function = _loaded(function)
+        function = _load_cached(function)
     context = current_task.get()
     if context is not None:
         context.function_name = name_of(function)
-    return function
-
-
-def _loaded(data: bytes) -> Callable[..., Any]:
-    function = _functions.get(data)
-    if function is None:
-        made: Callable[..., Any] = deserialize(data)
-        get_core().functions.versions.on_loaded(made, data)
-        function = _functions[data] = made
-        if len(_functions) > FUNCTIONS_MAX:
-            _functions.popitem(last=False)
     return function

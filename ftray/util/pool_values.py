@@ -71,6 +71,13 @@ def unpack(packed: Packed) -> Any:
     return deserialize(packed) if isinstance(packed, bytes) else get_core().objects.get_one(packed, None)
 
 
+def load_function(pickled: bytes) -> Callable[..., Any]:
+    """In a worker: unpickles the function of a call."""
+    function: Callable[..., Any] = deserialize(pickled)
+    get_core().functions.versions.on_loaded(function, pickled)
+    return function
+
+
 def reduce_value(value: Any) -> Any:
     reducer = _reducer_for(type(value))  # type: ignore[arg-type]
     return NotImplemented if reducer is None else reducer(value)

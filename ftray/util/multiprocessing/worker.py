@@ -27,6 +27,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from functools import lru_cache
 from pickle import dumps
 from typing import Any
 
@@ -43,7 +44,7 @@ from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
 from ftray.util.inheritance import Heir, Share
 from ftray.util.own_workers import adopt_main
-from ftray.util.pool_values import sent
+from ftray.util.pool_values import load_function, sent
 
 PICKLED = 8
 """A flag of a batch's kind: `items` is pickled."""
@@ -115,7 +116,7 @@ class PoolWorker:
     """The actor that runs a pool's initializer and batches."""
 
     def __init__(self) -> None:
-        self._kept: dict[bytes, Callable[..., Any]] = {}
+        self._load_cached = lru_cache(KEPT_MAX)(load_function)
         self._unreported: _Bundle | None = None
         self._has_returned_batches = False
         self._monitor = _LongBatchMonitor(self._answer_queued)
@@ -202,7 +203,7 @@ class PoolWorker:
                 self._heir.enter(share)
                 self._latest_share = share
             if keep is not None:
-                function = self._load(function, keep)
+                function = self._load_cached(function) if keep else load_function(function)
             if kind & PICKLED:
                 items = deserialize(items)
                 kind -= PICKLED
@@ -221,18 +222,6 @@ class PoolWorker:
             raise
         except BaseException as error:
             return False, _carried(error)
-
-    def _load(self, pickled: bytes, keep: bool) -> Callable[..., Any]:
-        function = self._kept.get(pickled) if keep else None
-        if function is None:
-            function = deserialize(pickled)
-            get_core().functions.versions.on_loaded(function, pickled)
-            if keep:
-                if len(self._kept) >= KEPT_MAX:
-                    self._kept.pop(next(iter(self._kept)))
-                self._kept[bytes(pickled)] = function
-        loaded: Callable[..., Any] = function
-        return loaded
 
     def leave(self) -> None:
         """Ends the process."""
