@@ -5,9 +5,11 @@ Role: pure data. A pool that needs no session imports it, so it uses no library.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
+from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
@@ -29,6 +31,9 @@ DROPPED_RESULTS = (
     "the function raised StopIteration in a worker of the pool, which would have dropped results: give `next` a "
     "default, or raise another exception"
 )
+
+
+_ORDER = attrgetter("number", "index")
 
 
 class Function:
@@ -86,6 +91,15 @@ class Batch:
         for each in singles:
             each.number = self.number
         return singles
+
+
+def requeue(pending: deque[Batch], batches: Iterable[Batch]) -> None:
+    """Puts batches back into a queue in the order of submission, which is nearly always at the front."""
+    front = list(batches)
+    last = max(map(_ORDER, front), default=(0, 0))
+    while pending and _ORDER(pending[0]) < last:
+        front.append(pending.popleft())
+    pending.extendleft(sorted(front, key=_ORDER, reverse=True))
 
 
 def is_plain_function(function: Callable[..., Any]) -> bool:

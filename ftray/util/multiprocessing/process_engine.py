@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.base.wire.threads import start_thread
 from ftray.exceptions import ActorDiedError, DeathCause
-from ftray.util.batches import CALL, EACH, Batch
+from ftray.util.batches import CALL, EACH, Batch, requeue
 from ftray.util.processes.engine import ProcessEngine, Setup
 from ftray.util.processes.inheritance import Start
 from ftray.util.processes.worker import SPLITS, Failure, Role
@@ -162,7 +162,7 @@ class PoolProcesses(ProcessEngine):
         for piece in pieces:
             piece.number = batch.number
         batch.function.item_us = max(batch.function.item_us, 1e6)  # The pieces must not form a bundle.
-        self.backlog.requeue(pieces)
+        requeue(self.backlog.pending, pieces)
 
     def _start_error(self, cause: Failure | DeathCause | Exception) -> BaseException:
         return _error_of(cause)

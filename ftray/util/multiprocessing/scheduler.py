@@ -37,7 +37,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from ftray.util.batches import NOT_RETRIED, RETRIES, Batch
+from ftray.util.batches import NOT_RETRIED, RETRIES, Batch, requeue
 
 STARTS_FAILED_MAX = 3
 AHEAD_US = 16_000.0
@@ -272,7 +272,7 @@ class PoolScheduler:
         run.batches = batches[start:stop]
         if stop < len(batches):
             batches[0].function.bundle_max = run.count = stop
-            self._requeue(batches[stop:])
+            requeue(self.pending, batches[stop:])
             worker.is_returning = True
             self._relist(worker)
         return batches[:start]
@@ -316,7 +316,7 @@ class PoolScheduler:
             function = next(iter(worker.runs)).batches[0].function  # The oldest run is the long one.
             function.item_us = max(function.item_us, AHEAD_US)
         worker.is_returning = True
-        self._requeue(run.batches)
+        requeue(self.pending, run.batches)
         self._relist(worker)
 
     def _worker_of(self, run: Run) -> WorkerState | None:
@@ -329,14 +329,6 @@ class PoolScheduler:
             del worker.runs[run]
             self._runs_in_flight -= 1
         return worker
-
-    def _requeue(self, batches: list[Batch]) -> None:
-        """Requeues batches in submission order, which is nearly always at the front."""
-        front = list(batches)
-        last = max((batch.number for batch in batches), default=0)
-        while self.pending and self.pending[0].number < last:
-            front.append(self.pending.popleft())
-        self.pending.extendleft(sorted(front, key=lambda batch: -batch.number))
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
@@ -393,7 +385,7 @@ class PoolScheduler:
             if batches[0].deaths > self.deaths_max:
                 self._effects.append(Fail(batches.pop(0), error))
         self._effects.extend(Fail(batch, _with_reason(error)) for batch in batches if batch.is_unrepeatable)
-        self._requeue([batch for batch in batches if not batch.is_unrepeatable])
+        requeue(self.pending, [batch for batch in batches if not batch.is_unrepeatable])
         self._replace_worker()
 
     def on_exited(self, number: int) -> None:

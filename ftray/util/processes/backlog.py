@@ -15,17 +15,15 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count
 from math import inf
-from operator import attrgetter
 from typing import Any
 
-from ftray.util.batches import EACH, Batch
+from ftray.util.batches import EACH, Batch, requeue
 
 BUNDLE_US = 2_000.0
 BUNDLE_MAX = 256
 BUNDLE_BYTES_MAX = 32 << 10
 SHORT_US = 16_000.0
 """A batch with less expected work is always sent ahead, so that no worker waits for the program."""
-_ORDER = attrgetter("number", "index")
 
 
 class Parcel:
@@ -115,13 +113,13 @@ class Backlog:
         """Ends a parcel whose unanswered batches will not start."""
         del self.sent[parcel.number]
         if parcel.batches:
-            self.requeue(list(parcel.batches.values()))
+            requeue(self.pending, parcel.batches.values())
 
     def on_revoked(self, parcel: Parcel, started: int) -> None:
         """Takes back the batches behind a slow one. `started` is how many may have started."""
         parcel.first.function.item_us = SHORT_US
         parcel.count = max(started, 1)
-        self.requeue([parcel.batches.pop(position) for position in list(parcel.batches) if position >= started])
+        requeue(self.pending, [parcel.batches.pop(each) for each in list(parcel.batches) if each >= started])
 
     def on_died(self, parcel: Parcel, started: int) -> Batch | None:
         """Ends the parcel of a dead worker. Returns the batch that was running, if it has no retry left."""
@@ -132,13 +130,6 @@ class Backlog:
                 failed = parcel.batches.pop(started - 1)
         self.take_back(parcel)
         return failed
-
-    def requeue(self, batches: list[Batch]) -> None:
-        """Makes batches pending in the order of submission, which is nearly always at the front."""
-        last = max(map(_ORDER, batches), default=(0, 0))
-        while self.pending and _ORDER(self.pending[0]) < last:
-            batches.append(self.pending.popleft())
-        self.pending.extendleft(sorted(batches, key=_ORDER, reverse=True))
 
     def drain(self) -> list[Batch]:
         """Removes and returns all unanswered batches."""
