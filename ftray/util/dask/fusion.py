@@ -29,7 +29,7 @@ from functools import cache
 from typing import Any
 
 from ftray.util.dask.graph import Key, Node, calls_in, layer_of, package_of, readers_in
-from ftray.util.dask.programs import Call, Program
+from ftray.util.dask.programs import Call
 from ftray.util.dask.shards import ShuffleStep
 
 CUTTERS = frozenset(("getitem", "shuffle_group_get", "_shuffle_group_get"))
@@ -73,7 +73,7 @@ def fuse(
         (source,) = graph[key].needs
         group_of[key] = group_of.get(source, source)
     if (size_max := min(BATCH_MAX, BATCH_BYTES_MAX // max(block_bytes, 1))) > 1:
-        light = {key: kind for key, kind in inner.items() if not graph[key].shuffle and not _program(graph[key])[3]}
+        light = {key: kind for key, kind in inner.items() if not graph[key].shuffle and not graph[key].compiled[3]}
         group_of = _batches(after, group_of, light, size_max, cpus)
     members = defaultdict(list)
     for key in order:
@@ -212,13 +212,8 @@ def _is_inside(readers: Sequence[Key], group: set[Key]) -> bool:
     return bool(readers) and group.issuperset(readers)
 
 
-def _program(node: Node) -> Program:
-    assert node.program is not None
-    return node.program
-
-
 def _cuts(node: Node) -> bool:
-    if len(node.needs) != 1 or node.shuffle is not None or _program(node)[3]:
+    if len(node.needs) != 1 or node.shuffle is not None or node.compiled[3]:
         return False
     function, _ = next(calls_in(node.task), (None, ()))
     return package_of(function) in CUTTER_PACKAGES and getattr(function, "__name__", "") in CUTTERS

@@ -54,6 +54,12 @@ class Node:
         return self.needs if self.shuffle is None else (*self.shuffle.stores, *self.needs)
 
     @property
+    def compiled(self) -> Program:
+        """The `program` of a task that has been compiled."""
+        assert self.program is not None
+        return self.program
+
+    @property
     def is_constant(self) -> bool:
         """Whether its value is in this process."""
         return not self.needs and self.run is None and not isinstance(self.data, ObjectRef)

@@ -301,12 +301,11 @@ class Run:
             self.drop(need)
 
     def run_here(self, key: Key, node: Node) -> None:
-        assert node.program is not None
         self.take_until(lambda: not any(self.refs[need]._id in self.out for need in node.needs if need in self.refs))
         self.callbacks.submitted(key)
         try:
             inputs = self.values(list(node.needs))
-            (self.data[key],) = run_program(node.program, inputs)
+            (self.data[key],) = run_program(node.compiled, inputs)
         except Exception as error:
             if self.raises:
                 raise

@@ -17,7 +17,7 @@ from typing import Any
 
 import dask
 
-from ftray.util.dask.graph import Key, Node, calls_in, is_key, literal
+from ftray.util.dask.graph import Key, Node, calls_in, is_key, literal, readers_in
 from ftray.util.dask.shards import Shard, ShuffleStep, StoreAccess
 
 DIRECT_SHARDS_MAX = 1024
@@ -32,18 +32,15 @@ _WRITERS = {"partition", "_shuffle_group", "shuffle_group_3"}
 
 def reroute_shuffles(graph: dict[Key, Node], wanted: Iterable[Key]) -> list[Key]:
     """Rewrites the disk shuffles in `graph`. Returns the stores that are used in an unknown way and stay on disk."""
-    users: dict[Key, list[Key]] = {key: [] for key in graph if _is_store(key)}
-    if not users or not dask.config.get("ftray.reroute-shuffles", True):
-        return list(users)
-    for key, node in graph.items():
-        for need in node.needs:
-            if need in users:
-                users[need].append(key)
+    stores = [key for key in graph if _is_store(key)]
+    if not stores or not dask.config.get("ftray.reroute-shuffles", True):
+        return stores
+    users = readers_in(graph)
     results = set(wanted)
     return [
         store
-        for store, keys in users.items()
-        if store in results or graph[store].data is not None or not _reroute(graph, store, keys)
+        for store in stores
+        if store in results or graph[store].data is not None or not _reroute(graph, store, users[store])
     ]
 
 

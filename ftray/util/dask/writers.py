@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from ftray.base.wire.placement import NODE_ID_LABELS
 from ftray.util.dask.compiler import Function, Slot
 from ftray.util.dask.graph import Key, Node
-from ftray.util.dask.programs import Call, Program, as_list, load_importable
+from ftray.util.dask.programs import Call, as_list, load_importable
 from ftray.util.dask.targets import Access, Folders, Survey, check_paths, survey
 
 APPENDED = (
@@ -165,11 +165,6 @@ def _rules(appends: bool, node_ids: tuple[str, ...] | None) -> dict[str, Any]:
 # --- changes of programs ----------------------------------------------------------------------------------------------
 
 
-def _program_of(node: Node) -> Program:
-    assert node.program is not None
-    return node.program
-
-
 def _key_of(node: Node, slot: int) -> Key:
     return node.inputs[-1 - slot]
 
@@ -177,7 +172,7 @@ def _key_of(node: Node, slot: int) -> Key:
 def _split(graph: dict[Key, Node], key: Key, first: int) -> Key:
     """Moves the calls before the call `first` to a new node, and returns its key. None if there are no such calls."""
     node = graph[key]
-    _, calls, outputs, user_calls_end = _program_of(node)
+    _, calls, outputs, user_calls_end = node.compiled
     if not first:
         return None
     head_key = ("before-write", key)
@@ -219,7 +214,7 @@ def _all_inputs(count: int) -> tuple[tuple[int, int], ...]:
 
 
 def _check_first(node: Node, paths: tuple[str, ...]) -> None:
-    program = _program_of(node)
+    program = node.compiled
     count = len(node.inputs)
     calls: list[Call] = [(check_paths, (paths,), (), ()), (program, (None,) * count, _all_inputs(count), ())]
     node.program = program[0], calls, (1,), len(calls) if program[3] else 0
@@ -227,7 +222,7 @@ def _check_first(node: Node, paths: tuple[str, ...]) -> None:
 
 def _check_when_known(node: Node, write: _Write) -> None:
     if write.name in _STORES:
-        calls = _program_of(node)[1]
+        calls = node.compiled[1]
         function, *rest = calls[write.number]
         function = load_importable(function) if type(function) is bytes else function
         calls[write.number] = (partial(_store_unless_lost, function), *rest)  # type: ignore[assignment]
