@@ -8,12 +8,12 @@ all. If several nodes have a file of one name, none replaces another.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, BinaryIO
 
+from ftray.base.atomic_files import replacing, unique_beside
 from ftray.base.wire.paths import parts_inside
 from ftray.operations.admin.dashboard_client import REPLY_TIMEOUT_S, JobRequestError, Transport
 
@@ -71,14 +71,8 @@ def target_of(destination: str, name: str) -> str:
 
 def _save(transport: Transport, job_id: str, file: dict[str, Any], target: str) -> int:
     os.makedirs(os.path.dirname(target), exist_ok=True)
-    partial = os.path.join(os.path.dirname(target), f".ftray-{os.urandom(8).hex()}")
-    try:
-        with open(partial, "xb") as sink:
-            _download(transport, {"job": job_id, **{name: file[name] for name in ("node_id", "copy", "path")}}, sink)
-        os.replace(partial, target)
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(partial)
+    with replacing(target, mode=0o666, temporary=unique_beside(target)) as fd, open(fd, "wb", closefd=False) as sink:
+        _download(transport, {"job": job_id, **{name: file[name] for name in ("node_id", "copy", "path")}}, sink)
     return os.path.getsize(target)
 
 
