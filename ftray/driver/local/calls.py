@@ -31,7 +31,7 @@ from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.runtime.context import TaskContext, current_task, task_context
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import next_delay_s
+from ftray.owner.tasks.retries import class_names, covers, next_delay_s
 from ftray.worker.execution.generators import iterate, only_value
 
 Deps = Sequence[tuple[Any, bytes]]
@@ -260,9 +260,7 @@ class Call:
         """Handles an exception. Returns True to retry. Re-raises an error that is not meant for `get`."""
         core = self.core
         task = self.task
-        allowed = task.options.retry_exceptions
-        if allowed is not True and allowed:
-            allowed = any(f"{c.__module__}.{c.__qualname__}" in allowed for c in type(error).__mro__)
+        allowed = covers(task.options.retry_exceptions, class_names(error))
         ends = propagates_directly(error)
         if allowed and not ends and not isinstance(error, SystemExit | ActorExit) and task.spend_retry():
             return True

@@ -474,6 +474,18 @@ def test_retries_are_delayed_and_errors_can_be_returned(kind: str) -> None:
     assert time.monotonic() - started_s >= 0.06, "a lower bound holds on any machine"
 
 
+def test_an_error_that_a_cluster_never_retries_is_not_retried(tmp_path: Any) -> None:
+    @ftray.remote(max_retries=2, retry_exceptions=True)
+    def stray() -> None:
+        with open(tmp_path / "attempts", "a") as file:
+            file.write("x")
+        raise ftray.exceptions.RepeatedCallError("it has left out a call")
+
+    with pytest.raises(ftray.exceptions.RepeatedCallError):
+        ftray.get(stray.remote())
+    assert (tmp_path / "attempts").read_text() == "x"
+
+
 def test_tasks_share_a_cached_value_as_in_one_worker() -> None:
     table = ftray.put({"a": 1}, cached=True)
     assert ftray.get(ftray.remote(lambda table: id(table)).remote(table)) == id(ftray.get(table))
