@@ -66,7 +66,7 @@ class Annotations:
         return bool(self._by_key)
 
     def of(self, key: Key, node: Node) -> dict[str, Any]:
-        fused = (inner for _, args in calls_in(node.task) for part in args if type(part) is dict for inner in part)
+        fused = (inner for _, args in calls_in(node.run) for part in args if type(part) is dict for inner in part)
         options: dict[str, Any] = {}
         for each in (*fused, key):
             layer_name = each.partition("_.")[0] if type(each) is str else None

@@ -208,14 +208,14 @@ class Hooks:
     def before(self, key: Key, node: Node, deps: Mapping[Key, Any]) -> Any:
         """Returns a result that replaces running the task, or None."""
         for step in self.presubmit:
-            result = step(node.task, key, deps)
+            result = step(node.run, key, deps)
             if result is not None:
                 return result
         return None
 
     def after(self, key: Key, node: Node, deps: Mapping[Key, Any], ref: ObjectRef[Any]) -> None:
         for step in self.postsubmit:
-            step(node.task, key, deps, ref)
+            step(node.run, key, deps, ref)
 
 
 def run_around(around: list[Any], key: Key, refs: list[Any], run: Callable[[], Any]) -> Any:

@@ -1,4 +1,4 @@
-"""Turns the tasks of a Dask graph, in both of Dask's representations, into programs (`programs.py`).
+"""Turns the tasks of a Dask graph into programs (`programs.py`).
 
 Role: the program's side. Nested tasks and the inner graphs of fused tasks become one list of calls. A reference among
 the arguments becomes a dependency. Each function is pickled once for the whole graph.
@@ -13,24 +13,20 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
-from dask.core import get_dependencies, istask
-from dask.utils import apply
+from dask._task_spec import Alias, DataNode, GraphNode, Task, TaskRef
 
 from ftray.base.origins import is_users_module
 from ftray.base.serialization.codec import deserialize, serialize
 from ftray.base.serialization.reductions import SCALARS, WithReducer
 from ftray.exceptions import SerializationError
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.dask.graph import HAS_GRAPH_NODES, Key, Node, OldTask, package_of
-from ftray.util.dask.programs import Call, as_list, fetch, for_each_item, with_values
+from ftray.util.dask.graph import Key, Node, package_of
+from ftray.util.dask.programs import Call, fetch, for_each_item, with_values
 from ftray.util.dask.values import reduce_constant
-
-if HAS_GRAPH_NODES:
-    from dask._task_spec import Alias, DataNode, GraphNode, Task, TaskRef
 
 PICKLE_BYTES_MAX = 16 * 1024
 """A function with a larger pickle stays an ordinary argument, which ftray stores once."""
-_LIBRARIES = frozenset(("builtins", "_operator", "cytoolz", "dask", "dask_expr", "ftray", "numpy", "toolz", "xarray"))
+_LIBRARIES = frozenset(("builtins", "_operator", "cytoolz", "dask", "ftray", "numpy", "toolz", "xarray"))
 """The packages of which the collections build their graphs. Their functions leave blocks as they are."""
 _FOR_EACH_ITEM = frozenset(("map_chunk", "starmap_chunk", "filter", "remove"))
 """The library functions that apply their first argument to each item of a partition."""
@@ -82,10 +78,8 @@ class Compiler:
         calls: list[Call] = []
         self._calls = calls
         self._has_user_code = False
-        if isinstance(node.run, OldTask):
-            result = self._old(node.run.task, inputs)
-        elif HAS_GRAPH_NODES and isinstance(node.run, GraphNode):
-            result = self._new(node.run, inputs)
+        if isinstance(node.run, GraphNode):
+            result = self._operand(node.run, inputs)
         else:
             result = self._emit(with_values, [node.run, keys, *inputs.values()])
         if len(inputs) > len(keys):
@@ -100,8 +94,8 @@ class Compiler:
 
     # --- operands ----------------------------------------------------------------------------------------------------
 
-    def _new(self, part: Any, scope: Mapping[Key, Any]) -> Any:
-        """The operand for a part of a task, since Dask 2024.12."""
+    def _operand(self, part: Any, scope: Mapping[Key, Any]) -> Any:
+        """The operand for a part of a task."""
         kind = type(part)
         if kind in SCALARS:
             return part
@@ -112,63 +106,36 @@ class Compiler:
         if not isinstance(part, GraphNode):
             return self._literal(part)
         if kind is Alias:
-            (target,) = part.dependencies
-            return scope[target]
+            return scope[part.target]
         if kind.__call__ is not Task.__call__:
             keys = tuple(part.dependencies)
             return self._emit(with_values, [part, keys, *(scope[key] for key in keys)])
         args = part.args
         if self._describe(part.func).name == "_execute_subgraph" and type(args[0]) is dict and not part.kwargs:
-            inner = dict(zip(args[2], [self._new(each, scope) for each in args[3:]]))
-            return self._subgraph(args[0], args[1], inner, _needs_of_node, self._new)
-        operands = [self._new(each, scope) for each in args]
+            inner = dict(zip(args[2], [self._operand(each, scope) for each in args[3:]]))
+            return self._subgraph(args[0], args[1], inner)
+        operands = [self._operand(each, scope) for each in args]
         if part.kwargs:
-            operands += [self._new(each, scope) for each in part.kwargs.values()]
+            operands += [self._operand(each, scope) for each in part.kwargs.values()]
         return self._emit(part.func, operands, tuple(part.kwargs))
 
-    def _old(self, part: Any, scope: Mapping[Key, Any]) -> Any:
-        """The operand for a part of a task that consists of tuples."""
-        if type(part) is list:
-            return self._emit(as_list, [self._old(each, scope) for each in part])
-        if not istask(part):
-            try:
-                return scope[part]
-            except KeyError, TypeError:
-                return self._literal(part)
-        match part:
-            case (outer, inner, list(args), (kind, list(pairs))) if outer is apply and kind is dict and callable(inner):
-                operands = [self._old(each, scope) for each in (*args, *(value for _, value in pairs))]
-                return self._emit(inner, operands, tuple(name for name, _ in pairs))
-        function, *operands = part[0], *(self._old(each, scope) for each in part[1:])
-        if self._describe(function).name != "SubgraphCallable":
-            return self._emit(function, operands)
-        inner = dict(zip(function.inkeys, operands))
-        return self._subgraph(function.dsk, function.outkey, inner, get_dependencies, self._old)
-
-    def _subgraph(
-        self,
-        tasks: Mapping[Key, Any],
-        result: Key,
-        scope: dict[Key, Any],
-        needs_of: Callable[[Any, Key], Iterable[Key]],
-        operand_of: Callable[[Any, Mapping[Key, Any]], Any],
-    ) -> Any:
+    def _subgraph(self, tasks: Mapping[Key, Any], result: Key, scope: dict[Key, Any]) -> Any:
         """Adds the tasks of an inner graph, each after those that it needs. A chain may be too long for recursion."""
         blocks = {key: each for key, each in scope.items() if type(each) is not Slot and hasattr(each, "shape")}
         for block in {id(each): each for each in blocks.values()}.values():
             keys = [key for key, each in blocks.items() if each is block]
-            if _count_reads(tasks, keys, needs_of) > 1:
+            if _count_reads(tasks, keys) > 1:
                 scope.update(dict.fromkeys(keys, self._constant(block)))
         ahead = [result]
         while ahead:
             key = ahead[-1]
             if key not in scope:
-                missing = [each for each in needs_of(tasks, key) if each not in scope]
+                missing = [each for each in _needs_of(tasks[key]) if each not in scope]
                 if missing:  # Sorted, since a call's number names its progress.
                     ahead += sorted(missing, key=str) if len(missing) > 1 else missing
                     continue
-                operand = operand_of(tasks[key], scope)
-                if type(operand) is not Slot and _count_reads(tasks, [key], needs_of) > 1:
+                operand = self._operand(tasks[key], scope)
+                if type(operand) is not Slot and _count_reads(tasks, [key]) > 1:
                     operand = self._constant(operand)
                 scope[key] = operand
             ahead.pop()
@@ -227,13 +194,13 @@ class Compiler:
         return known
 
 
-def _count_reads(tasks: Mapping[Key, Any], keys: list[Key], needs_of: Callable[[Any, Key], Iterable[Key]]) -> int:
+def _count_reads(tasks: Mapping[Key, Any], keys: list[Key]) -> int:
     """A constant that is read twice needs a slot, so that its readers can get copies."""
-    return sum(key in needs_of(tasks, reader) for reader in tasks for key in keys)
+    return sum(key in _needs_of(task) for task in tasks.values() for key in keys)
 
 
-def _needs_of_node(tasks: Mapping[Key, Any], key: Key) -> Iterable[Key]:
-    return getattr(tasks[key], "dependencies", ())
+def _needs_of(task: Any) -> Iterable[Key]:
+    return getattr(task, "dependencies", ())
 
 
 def _library_name(value: Any) -> str:

@@ -57,20 +57,20 @@ def pack_shuffles(graph: dict[Key, Node], stages: list[list[Key]], wanted: Colle
 
 def _dask_function(node: Node) -> str:
     """The name of the function that a task calls, if that is Dask's."""
-    function, _ = outer_call(node.task)
-    return getattr(function, "__qualname__", "") if package_of(function) in ("dask", "dask_expr") else ""
+    function, _ = outer_call(node.run)
+    return getattr(function, "__qualname__", "") if package_of(function) == "dask" else ""
 
 
 def _takes_one_result(node: Node) -> bool:
     """Whether a task's first argument is the result of another, and it needs nothing else."""
-    _, args = outer_call(node.task)
+    _, args = outer_call(node.run)
     return bool(args) and node.needs == (key_in(args[0]),)
 
 
 def _replace_disk_writer(node: Node) -> None:
     from ftray.util.dask.frame_steps import Append  # It needs pandas.
 
-    function, args = outer_call(node.task)
+    function, args = outer_call(node.run)
     if node.shuffle is not None and len(args) == 4 and _takes_one_result(node) and literal(args[1]) == _COLUMN:
         if isinstance(partitions := literal(args[2]), range | list | tuple):
             node.run = Append(function, node.needs[0], _COLUMN, partitions, key_in(args[3]))
@@ -81,7 +81,7 @@ def _replace_stage(graph: dict[Key, Node], writers: list[Key], readers: Mapping[
     pieces: dict[Key, _Piece] = {}
     for writer in writers:
         for bucket, key in enumerate(readers[writer]):
-            function, args = outer_call(graph[key].task)
+            function, args = outer_call(graph[key].run)
             if function is not operator.getitem or not _takes_one_result(graph[key]):
                 return
             pieces[key] = _Piece(literal(args[1]), Shard(writer, store, bucket))
@@ -98,7 +98,7 @@ def _replace_stage(graph: dict[Key, Node], writers: list[Key], readers: Mapping[
 def _split_node(node: Node, store: Key, numbers: list[int]) -> Node | None:
     from ftray.util.dask.frame_steps import Split
 
-    function, args = outer_call(node.task)
+    function, args = outer_call(node.run)
     options = _constants(args[1:])
     if _dask_function(node) != _SPLITS or not _takes_one_result(node) or options is None or _COLUMN not in options:
         return None
@@ -109,7 +109,7 @@ def _split_node(node: Node, store: Key, numbers: list[int]) -> Node | None:
 def _concat_node(node: Node, store: Key, pieces: Mapping[Key, _Piece]) -> Node | None:
     from ftray.util.dask.frame_steps import Concat
 
-    function, args = outer_call(node.task)
+    function, args = outer_call(node.run)
     options = _constants(args[1:])
     if _dask_function(node) != _CONCATENATES or options is None:
         return None

@@ -33,7 +33,7 @@ from ftray.util.dask.programs import Call
 from ftray.util.dask.shards import ShuffleStep
 
 CUTTERS = frozenset(("getitem", "shuffle_group_get", "_shuffle_group_get"))
-CUTTER_PACKAGES = frozenset(("_operator", "dask", "dask_expr"))
+CUTTER_PACKAGES = frozenset(("_operator", "dask"))
 BATCH_BYTES_MAX = 32 * 2**20
 """The limit for the groups of a batch times the largest block."""
 BATCH_MAX = 256
@@ -215,5 +215,5 @@ def _is_inside(readers: Sequence[Key], group: set[Key]) -> bool:
 def _cuts(node: Node) -> bool:
     if len(node.needs) != 1 or node.shuffle is not None or node.compiled[3]:
         return False
-    function, _ = next(calls_in(node.task), (None, ()))
+    function, _ = next(calls_in(node.run), (None, ()))
     return package_of(function) in CUTTER_PACKAGES and getattr(function, "__name__", "") in CUTTERS

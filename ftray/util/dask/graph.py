@@ -1,8 +1,7 @@
-"""The scheduler's view of a Dask graph, for both of Dask's representations.
+"""The scheduler's view of a Dask graph.
 
-Role: one view of both. Up to 2024.11 a graph is a mapping of tuples, lists and literals. Later versions use `GraphNode`
-objects, and convert the old form to them. A `Node` gives an entry's kind (data, an alias or a task) and its
-dependencies.
+Role: one view of Dask's `GraphNode` objects, to which Dask converts graphs of tuples. A `Node` gives an entry's kind
+(data, an alias or a task) and its dependencies.
 """
 
 from __future__ import annotations
@@ -10,20 +9,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
-from dask.core import flatten, get_dependencies, istask
+from dask._task_spec import Alias, DataNode, Task, TaskRef, convert_legacy_graph
+from dask.core import flatten
 
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.dask.programs import Program, fetch
 from ftray.util.dask.shards import ShuffleStep
 
-try:
-    from dask._task_spec import Alias, DataNode, Task, TaskRef, convert_legacy_graph
-except ImportError:
-    convert_legacy_graph = None
-
-HAS_GRAPH_NODES = convert_legacy_graph is not None
 Key = Hashable
 
 
@@ -71,18 +65,13 @@ class Node:
             return self.needs
         return (*self.needs, *(shard.task for shard in self.shuffle.inputs()))
 
-    @property
-    def task(self) -> Any:
-        """The task in Dask's own form."""
-        return self.run.task if isinstance(self.run, OldTask) else self.run
-
 
 Known = Callable[[Key], Node | None]
 """Returns the node of a key that has a future."""
 
 
 def mapping_of(graph: Any) -> Mapping[Key, Any]:
-    """Returns the graph as a mapping. Since 2025 Dask passes expressions."""
+    """Returns the graph as a mapping. Dask passes expressions."""
     return graph if isinstance(graph, Mapping) else graph.__dask_graph__()
 
 
@@ -95,7 +84,7 @@ class MissingKeyError(KeyError):
 
 def needed_nodes(graph: Mapping[Key, Any], wanted: list[Key], known: Known, reuses: bool) -> dict[Key, Node]:
     """The nodes that `wanted` needs. If it `reuses` futures, they replace the graph's tasks with the same keys."""
-    entries = dict(graph) if convert_legacy_graph is None else convert_legacy_graph(graph)
+    entries = convert_legacy_graph(graph)
     found: dict[Key, Node] = {}
     ahead: list[tuple[Key, Key | None]] = [(key, None) for key in wanted]
     while ahead:
@@ -106,7 +95,7 @@ def needed_nodes(graph: Mapping[Key, Any], wanted: list[Key], known: Known, reus
         if node is None:
             if key not in entries:
                 raise MissingKeyError(key, whose)
-            node = _new_node(entries[key]) if HAS_GRAPH_NODES else _old_node(entries, entries[key])
+            node = _node_of(entries[key])
         found[key] = node
         ahead += [(need, key) for need in node.needs]
     return found
@@ -123,8 +112,6 @@ def order_of(graph: Mapping[Key, Node]) -> list[Key]:
         return graph[key].needs[0] if graph[key].is_piece else key
 
     def plain(key: Key, needs: set[Key]) -> Any:
-        if not HAS_GRAPH_NODES:
-            return (id, *needs) if needs else None
         return Task(key, id, *map(TaskRef, needs)) if needs else DataNode(key, None)
 
     tasks = {key: plain(key, set(map(task_of, node.after))) for key, node in graph.items() if not node.is_piece}
@@ -170,12 +157,9 @@ def calls_in(task: Any) -> Iterator[tuple[Any, tuple[Any, ...]]]:
         if id(part) in seen:
             continue
         seen[id(part)] = part
-        if convert_legacy_graph is not None and isinstance(part, Task):
+        if isinstance(part, Task):
             yield part.func, part.args
             ahead += [part.func, *part.args, *part.kwargs.values()]
-        elif type(part) is tuple and istask(part):
-            yield part[0], part[1:]
-            ahead += part
         elif type(part) is list:
             ahead += part
         elif type(part) is dict:
@@ -184,23 +168,21 @@ def calls_in(task: Any) -> Iterator[tuple[Any, tuple[Any, ...]]]:
 
 def outer_call(task: Any) -> tuple[Any, tuple[Any, ...]]:
     """The function and arguments of a task. The function is None if it is no task, or has keyword arguments."""
-    if convert_legacy_graph is not None and isinstance(task, Task):
-        return (None, ()) if task.kwargs else (task.func, task.args)
-    return (task[0], task[1:]) if type(task) is tuple and istask(task) else (None, ())
+    return (task.func, task.args) if isinstance(task, Task) and not task.kwargs else (None, ())
 
 
 def key_in(argument: Any) -> Key:
     """The key of a collection, which is a tuple, that an argument of a call may refer to. Otherwise None."""
-    if convert_legacy_graph is not None and isinstance(argument, Alias):
+    if isinstance(argument, Alias):
         argument = argument.target
-    if convert_legacy_graph is not None and isinstance(argument, TaskRef):
+    if isinstance(argument, TaskRef):
         argument = argument.key
     return argument if type(argument) is tuple and argument and type(argument[0]) is str else None
 
 
 def keys_in_list(argument: Any) -> list[Key]:
     """`key_in` for each item of an argument that is a list. It is empty for any other argument."""
-    if convert_legacy_graph is not None and isinstance(argument, Task):
+    if isinstance(argument, Task):
         if any(kind is list for kind in argument.kwargs.values()):  # Dask makes a list with a task that gets its type.
             argument = list(argument.args)
     return list(map(key_in, argument)) if type(argument) is list else []
@@ -214,12 +196,21 @@ def is_key(argument: Any, key: Key) -> bool:
 
 def literal(argument: Any) -> Any:
     """The value of a constant argument of a call."""
-    return argument.value if convert_legacy_graph is not None and isinstance(argument, DataNode) else argument
+    return argument.value if isinstance(argument, DataNode) else argument
+
+
+class Persisted(Task):  # type: ignore[misc]
+    """Dask's own checks expect a value in a persisted graph, or something with a future's `result`."""
+
+    __slots__ = ()
+
+    def result(self) -> Any:
+        return self()
 
 
 def persisted(key: Key, ref: ObjectRef[Any]) -> Any:
     """The entry for a persisted result."""
-    return Persisted(key, fetch, ref) if HAS_GRAPH_NODES else (fetch, ref)
+    return Persisted(key, fetch, ref)
 
 
 def _sorted(keys: Collection[Any]) -> tuple[Key, ...]:
@@ -230,49 +221,9 @@ def _sorted(keys: Collection[Any]) -> tuple[Key, ...]:
         return tuple(sorted(keys, key=str))
 
 
-# --- since 2024.12 --------------------------------------------------------------------------------------------------
-
-
-if HAS_GRAPH_NODES:
-
-    class Persisted(Task):  # type: ignore[misc]
-        """Dask's own checks expect a value in a persisted graph, or something with a future's `result`."""
-
-        __slots__ = ()
-
-        def result(self) -> Any:
-            return self()
-
-
-def _new_node(node: Any) -> Node:
-    if isinstance(node, DataNode):
-        return Node(data=node.value)
-    if isinstance(node, Alias):
-        (target,) = node.dependencies  # In Dask 2024.11, `node.target` is not a key.
-        return Node((target,), target=target)
-    return Node(_sorted(node.dependencies), node)
-
-
-# --- before ---------------------------------------------------------------------------------------------------------
-
-
-class OldTask(NamedTuple):
-    """A task that consists of tuples."""
-
-    task: Any
-
-
-def _old_node(graph: Mapping[Key, Any], value: Any) -> Node:
-    try:
-        if not istask(value) and value in graph:
-            return Node((value,), target=value)
-    except TypeError:
-        pass  # not hashable, so not a key
-    needs = _sorted(get_dependencies(graph, task=value))
-    if not needs and not _has_tasks(value):
-        return Node(data=value)
-    return Node(needs, OldTask(value))
-
-
-def _has_tasks(value: Any) -> bool:
-    return istask(value) or (type(value) is list and any(map(_has_tasks, value)))
+def _node_of(entry: Any) -> Node:
+    if isinstance(entry, DataNode):
+        return Node(data=entry.value)
+    if isinstance(entry, Alias):
+        return Node((entry.target,), target=entry.target)
+    return Node(_sorted(entry.dependencies), entry)

@@ -495,9 +495,5 @@ ftray_dask_get.persist = _persist_collections  # type: ignore[attr-defined]
 
 
 def dataframe_optimize(dsk: Any, keys: Any, **options: Any) -> Any:
-    """Dask's own DataFrame graph optimization, for programs that set this as the Dask option of the same name."""
-    try:
-        from dask.dataframe.optimize import optimize
-    except ImportError:  # since 2025 these graphs are already optimized
-        return dsk
-    return optimize(dsk, keys, **options)
+    """Leaves a graph as it is, since Dask optimizes DataFrames by itself. Programs for Ray set this as an option."""
+    return dsk

@@ -91,7 +91,7 @@ def _use_of(store: Key, node: Node) -> tuple[bool, list[Any]]:
     """Whether a task writes to the store, and which partitions it reads."""
     writes = False
     partitions = []
-    for function, args in calls_in(node.task):
+    for function, args in calls_in(node.run):
         if any(is_key(arg, store) for arg in args):
             name = getattr(function, "__name__", "")
             writes = writes or name in _WRITERS

@@ -242,9 +242,6 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             (self._batches or _Batches()).add(future, callback)
         return future
 
-    apply_async = submit
-    """The name of `submit` before joblib 1.5."""
-
     def _pack(self, batch: Any) -> tuple[Any, list[ObjectRef[Any]]]:
         function = self._function
         if function is not None and (packed := function.pack(batch)) is not None:

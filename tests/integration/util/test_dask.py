@@ -402,11 +402,7 @@ def test_annotated_steps_get_their_resources(optimize: bool) -> None:
         blocks = dask.array.ones(2, chunks=1).map_blocks(widgets, dtype=float)
     run = {"scheduler": ray_dask_get, "optimize_graph": optimize}
     assert [each[0] for each in dask.compute(step, dask.delayed(widgets)(step), **run)] == [0.5, 0.0]
-    if not optimize or tuple(map(int, dask.__version__.split(".")[:2])) >= (
-        2025,
-        4,
-    ):  # Earlier versions give a scheduler only the optimized tasks.
-        assert (blocks + 1)[:1].sum().compute(**run) == 1.5  # fused with steps that have no annotation
+    assert (blocks + 1)[:1].sum().compute(**run) == 1.5  # fused with steps that have no annotation
     with dask.annotate(ray_remote_args={"widgets": 1}), pytest.raises(TypeError, match="unknown option 'widgets'"):
         dask.delayed(inc)(1).compute(**run)
 
