@@ -311,15 +311,6 @@ class GcsClient:
         """The endpoints among `failures` at which nothing listens."""
         return self._links.closed_endpoints
 
-    @property
-    def several(self) -> bool:
-        """Whether a head has reported that there are several."""
-        return self._links.several
-
-    @several.setter
-    def several(self, several: bool) -> None:
-        self._links.several = several
-
     def unavailable(self) -> GcsUnavailableError:
         """The error for a GCS timeout. It names each endpoint and its failure, unless a head's answer does."""
         failures = {each: self.failures.get(each, "") for each in self.endpoints}

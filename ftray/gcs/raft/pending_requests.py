@@ -64,11 +64,6 @@ class PendingRequests:
         return bool(self.requests or self.table_requests or self.reads or self.transfer_requests)
 
     @property
-    def waiting_count(self) -> int:
-        """For leak checks: the number of requests that wait for their entry."""
-        return len(self._waiting)
-
-    @property
     def has_waiters(self) -> bool:
         """Whether any request awaits a reply."""
         return self.pending or bool(self._waiting or self._reading)

@@ -245,7 +245,7 @@ class NodeHealth:
 
     @property
     def tracked_count(self) -> int:
-        """For leak checks: the number of nodes."""
+        """The number of live nodes."""
         return len(self._nodes)
 
     def suspects(self) -> list[bytes]:

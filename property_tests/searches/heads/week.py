@@ -339,7 +339,7 @@ def measure(head: Head) -> dict[str, float]:
     found["journal"] = replica.raft_log.journal.size_bytes
     found["snapshot"] = len(state.snapshot())
     found["watched keys"] = len(server.watchers._by_key)
-    found["waiting reads"] = len(server.serving._waits) + len(server.serving._deferred) + replica.pending.waiting_count
+    found["waiting reads"] = len(server.serving._waits) + len(server.serving._deferred) + len(replica.pending._waiting)
     found["links"] = len(host._links) + len(server._links)
     if (leader := server._leader) is not None:
         actors = sum(1 + len(each.sent) for each in leader.actors._tracked.values())

@@ -77,7 +77,7 @@ class HeadsWorld:
         on_connected = None if events is None else events.note("connected")
         on_other = None if events is None else events.note("other")
         client = GcsClient(reactor, endpoints or self.endpoints, os.urandom(16), node_id, on_other, on_connected)
-        client.several = len(client.endpoints) > 1  # as it would take it from addresses of TCP
+        client._links.several = len(client.endpoints) > 1  # as it would take it from addresses of TCP
         self.clients.append(client)
         return client
 

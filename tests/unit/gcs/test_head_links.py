@@ -80,7 +80,7 @@ class Play:
         self.reactors.append(reactor)
         self.events = Events()
         self.client = GcsClient(reactor, self.endpoints, CLIENT, on_connected=self.events.note("connected"))
-        self.client.several = True
+        self.client._links.several = True
 
     def leads(self, index: int) -> GcsHeads:
         return GcsHeads(self.endpoints)

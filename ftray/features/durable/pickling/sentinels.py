@@ -45,7 +45,6 @@ class Sentinels:
     """The sentinels that one actor's state may have."""
 
     def __init__(self, cls: type, reach: Reach) -> None:
-        self._cls = cls
         self._user = UserCode(cls)
         self._names: dict[int, tuple[Any, Any, Variable]] = {}
         """By id: the sentinel, where to search for its variable, and that variable."""

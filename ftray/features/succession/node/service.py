@@ -38,7 +38,6 @@ class View:
     def __init__(self, raylet: Raylet) -> None:
         self._raylet = raylet
         self.node_id = raylet.info.node_id
-        self.memory_bytes = raylet.info.memory_bytes
 
     def is_draining(self) -> bool:
         return self._raylet.status.draining
