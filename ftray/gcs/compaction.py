@@ -37,7 +37,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from ftray.gcs.files import Files, Syncing
+from ftray.gcs.files import Files, Syncing, write_all
 from ftray.gcs.journal_format import (
     FRAME_HEAD_BYTES,
     HEADER_BYTES,
@@ -481,16 +481,3 @@ class Compactor:
         self._running = None
         self.replaced(compaction.snapshot_bytes)
         self._done()
-
-
-def write_all(files: Files, fd: int, parts: list[bytes], offset: int) -> int:
-    """Writes all parts. Returns the end offset. Raises OSError."""
-    if len(parts) > 16 or sum(map(len, parts)) <= 1 << 20:
-        parts = [b"".join(parts)]
-    for part in parts:
-        view = memoryview(part)
-        while view:
-            written = files.pwrite(fd, view, offset)
-            offset += written
-            view = view[written:]
-    return offset

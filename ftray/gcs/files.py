@@ -83,6 +83,20 @@ class Files(Protocol):
     def urandom(self, count: int) -> bytes: ...
 
 
+def write_all(files: Files, fd: int, parts: list[bytes], offset: int) -> int:
+    """Writes all parts. Returns the end offset. Raises OSError, also if the file takes no more bytes."""
+    if len(parts) > 16 or sum(map(len, parts)) <= 1 << 20:
+        parts = [b"".join(parts)]
+    for part in parts:
+        view = memoryview(part)
+        while view:
+            if not (written := files.pwrite(fd, view, offset)):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            offset += written
+            view = view[written:]
+    return offset
+
+
 class _OsSyncing:
     """Runs a sync in a thread. Raises OSError if no thread can be started."""
 

@@ -33,8 +33,8 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from ftray.gcs.compaction import BytesSource, Compaction, SnapshotExtent, SnapshotFile, Source, write_all
-from ftray.gcs.files import OS_FILES, Files, Syncing
+from ftray.gcs.compaction import BytesSource, Compaction, SnapshotExtent, SnapshotFile, Source
+from ftray.gcs.files import OS_FILES, Files, Syncing, write_all
 from ftray.gcs.journal_format import (
     CLUSTER_ID_BYTES,
     FRAME_HEAD_BYTES,

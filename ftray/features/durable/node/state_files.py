@@ -13,7 +13,6 @@ Rules
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 import os
 from collections.abc import Callable, Iterable
@@ -30,7 +29,7 @@ from ftray.features.durable.replication.copies import Copy, Tag
 from ftray.features.durable.replication.file_format import FOLDER, SUFFIX, Commit
 from ftray.features.durable.replication.parts import STARTS_SNAPSHOT, Part, size_of
 from ftray.features.durable.replication.room import SMALL_BYTES
-from ftray.gcs.files import Files
+from ftray.gcs.files import Files, write_all
 from ftray.raylet.base.services import Services
 from ftray.raylet.scheduling.budgets import journal_reserve_bytes
 
@@ -289,7 +288,8 @@ class StateFiles:
             if self._fsync:
                 self._files.fdatasync(fd)
             file.slot ^= 1
-            self._write(fd, *file_format.mark(file.length, file.slot))
+            mark, offset = file_format.mark(file.length, file.slot)
+            write_all(self._files, fd, [mark], offset)
         finally:
             self._files.close(fd)
 
@@ -301,7 +301,7 @@ class StateFiles:
             fd = files.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             try:
                 length = self._write_records(fd, commits, file_format.RECORDS_AT)
-                self._write(fd, file_format.preamble(length), 0)
+                write_all(files, fd, [file_format.preamble(length)], 0)
                 if self._fsync:
                     files.fdatasync(fd)
             finally:
@@ -323,18 +323,9 @@ class StateFiles:
         for record in file_format.records(commits, offset):
             batch += record
             if len(batch) >= IO_BYTES:
-                offset = self._write(fd, bytes(batch), offset)
+                offset = write_all(self._files, fd, [bytes(batch)], offset)
                 batch = bytearray()
-        return self._write(fd, bytes(batch), offset)
-
-    def _write(self, fd: int, data: bytes, offset: int) -> int:
-        view = memoryview(data)
-        while view:
-            if not (written := self._files.pwrite(fd, view, offset)):
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            view = view[written:]
-            offset = offset + written
-        return offset
+        return write_all(self._files, fd, [bytes(batch)], offset)
 
     def _unlink(self, actor_id: bytes) -> None:
         self._files.unlink(self._path(actor_id))
