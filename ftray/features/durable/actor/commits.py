@@ -24,7 +24,7 @@ from typing import Any
 
 from ftray.base import system
 from ftray.base.ids import CallKey
-from ftray.base.wire.messages import PeerHello, TaskDone
+from ftray.base.wire.messages import TaskDone
 from ftray.features.durable.actor.outcomes import Call, messages_of
 from ftray.features.durable.actor.replicated_state import STATE_BYTES_MAX, ReplicatedState
 from ftray.features.durable.caller.keeping import KeptReferences
@@ -159,8 +159,9 @@ class Committer:
             self._send(record, partial(self._on_acknowledged, dropped, callbacks))
             self._runtime.reactor.flush_dirty()
 
-    def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
-        self.on_committed(partial(self._kept.remove_unused, owner, object_ids))
+    def commit_then(self, callback: Callable[[], None]) -> None:
+        """Commits the log as it is now, and calls back when that has finished."""
+        self.on_committed(callback)
         self.commit()
 
     def _send(self, record: tuple[bytes, bool], on_done: Callable[[], None]) -> None:

@@ -10,6 +10,7 @@ have answered all calls that it has inherited.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ftray.base.wire.messages import PeerHello
@@ -25,7 +26,7 @@ class EarlyArguments:
         self._commits = commits
         self._refs: dict[bytes, list[ObjectRef[Any]]] = {}
         self._inherited = {*log.early.items, *(call.key for call in log.outgoing.items.values() if call.key)}
-        self._reviews: list[tuple[PeerHello, list[bytes]]] = []
+        self._reviews: list[Callable[[], None]] = []
 
     def keep(self, refs_by_call: dict[bytes, list[ObjectRef[Any]]], send: Callable[[], None]) -> None:
         """Calls `send` when the next commit has finished, and the objects would survive this process."""
@@ -38,12 +39,13 @@ class EarlyArguments:
             self._kept.remove(refs)
 
     def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
+        answer = partial(self._kept.remove_unused, owner, object_ids)
         if self._inherited:
-            self._reviews.append((owner, object_ids))
+            self._reviews.append(answer)
         else:
-            self._commits.on_review(owner, object_ids)
+            self._commits.commit_then(answer)
 
     def on_acknowledged(self, key: bytes) -> None:
         self._inherited.discard(key)
         while self._reviews and not self._inherited:
-            self._commits.on_review(*self._reviews.pop())
+            self._commits.commit_then(self._reviews.pop())

@@ -237,8 +237,7 @@ class CallMatcher:
         """Calls `send` when a finished commit has the call's values and its final key."""
         self.to_examine.remove(task_id)
         if (call := self.calls.get(task_id)) is None:
-            self._commits.on_committed(send)
-            self._commits.commit()
+            self._commits.commit_then(send)
         else:
             call.send = send
             self._values.when_ready(self._awaited(call), partial(self._read, call, True))

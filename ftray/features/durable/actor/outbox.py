@@ -151,12 +151,8 @@ class Outbox(Feature):
         """When the running method made its first call."""
         self._is_staging = self._withhold_timer = self._review_timer = self._warned = False
         self._repetitions = repetitions
-        repetitions.in_durable_actor(self.logic.calls, self._when_committed)
+        repetitions.in_durable_actor(self.logic.calls, commits.commit_then)
         commits.on_committed(self._on_confirmed)
-
-    def _when_committed(self, then: Callable[[], None]) -> None:
-        self._commits.on_committed(then)
-        self._commits.commit()
 
     def _on_confirmed(self) -> None:
         self.confirmed = True
@@ -271,8 +267,7 @@ class Outbox(Feature):
         answer = Answer()
         with self._runtime.lock:
             self._log.children.set(actor_id, name.encode())
-            self._commits.on_committed(partial(answer.give, None))
-            self._commits.commit()
+            self._commits.commit_then(partial(answer.give, None))
             if not self._incoming.batch:
                 self.request_staging()
         block(self._runtime.reactor, answer.waiter, None)

@@ -60,8 +60,7 @@ def serve_forecasts(peers: Peers, outbox: Outbox, commits: Committer) -> None:
         if outbox.confirmed:
             reply(bytes(outbox.forecast(query.keys)))
         else:  # The next incarnation could still find a later commit than this one has found.
-            commits.on_committed(partial(on_query, peer, query, reply))
-            commits.commit()
+            commits.commit_then(partial(on_query, peer, query, reply))
 
     peers.serve(WillResend, on_query)
 

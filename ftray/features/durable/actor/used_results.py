@@ -137,8 +137,7 @@ class UsedResults:
         for task in tasks:
             if task.phase is Phase.KEEPING:
                 self._write(task, ())
-        self._commits.on_committed(send)
-        self._commits.commit()
+        self._commits.commit_then(send)
 
     def _record(self, task: TrackedTask) -> None:
         """Writes small results to the log, or begins to keep the others."""
