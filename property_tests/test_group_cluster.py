@@ -8,6 +8,7 @@ Tasks hold resources of nodes, and run in bundles. When all have settled, what t
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Any
 
 from hypothesis import strategies as st
@@ -459,7 +460,7 @@ class Cluster(RuleBasedStateMachine):
                     self.time_passes(PREPARE_WAIT_MS)  # a late request that never fits
                     continue
                 wake_ms = self.groups.next_wake_ms()
-                if wake_ms is None:
+                if wake_ms == inf:
                     return
                 self.now_ms = max(self.now_ms + 1.0, wake_ms)
         raise AssertionError("it does not settle")

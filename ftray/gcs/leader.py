@@ -177,8 +177,7 @@ class Leader:
 
     def next_wake_ms(self) -> float:
         """When `plan` should be called at the latest."""
-        times = (self.actors.next_wake_ms(), self.groups.next_wake_ms(), self.health.next_wake_ms())
-        return min(time_ms for time_ms in times if time_ms is not None)
+        return min(self.actors.next_wake_ms(), self.groups.next_wake_ms(), self.health.next_wake_ms())
 
     def _run_effects(self, effects: Sequence[e.Effect]) -> bool:
         """Returns whether commands were proposed."""

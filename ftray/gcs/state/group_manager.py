@@ -222,11 +222,10 @@ class GroupManager:
             self._place_some(state, now_ms, effects)
         return effects
 
-    def next_wake_ms(self) -> float | None:
-        """When `plan` has work without a further event, or None."""
+    def next_wake_ms(self) -> float:
+        """When `plan` has work without a further event; infinity if never."""
         repair_ms = self._repair_ms if self._repairs.busy else max(self._repair_ms, self._repairs.next_wake_ms())
-        wake_ms = min(repair_ms, self._waiting.next_wake_ms(), self._search_ms if self._waiting.due else inf)
-        return wake_ms if wake_ms < inf else None
+        return min(repair_ms, self._waiting.next_wake_ms(), self._search_ms if self._waiting.due else inf)
 
     def pending_reason(self, group_id: bytes) -> str:
         """A human-readable reason why the group's creation or removal is pending; empty if none."""

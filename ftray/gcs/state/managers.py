@@ -258,10 +258,9 @@ class ActorManager:
             effects += self._reconcile(state, actor, tracked, now_ms, no_room)
         return effects
 
-    def next_wake_ms(self) -> float | None:
-        """When `plan` has work without a further event, or None."""
-        wake_ms = self._waiting.next_wake_ms()
-        return wake_ms if wake_ms < inf else None
+    def next_wake_ms(self) -> float:
+        """When `plan` has work without a further event; infinity if never."""
+        return self._waiting.next_wake_ms()
 
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 from support.gcs.gcs_states import JOB, N1, N2, N3, ident
@@ -89,5 +90,5 @@ class Leader:
 
     def wait_ms(self) -> None:
         wake_ms = self.groups.next_wake_ms()
-        assert wake_ms is not None
+        assert wake_ms < inf
         self.now_ms = max(self.now_ms, wake_ms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 import pytest
@@ -37,7 +38,7 @@ def test_a_group_is_made_in_two_phases() -> None:
     for node in (N1, N2):
         leader.do(c.BundlesCommitted(G, 0, node))
     assert leader.plan() == [] and leader.group().state is GroupState.CREATED
-    assert leader.groups.pending_reason(G) == "" and leader.groups.next_wake_ms() is None
+    assert leader.groups.pending_reason(G) == "" and leader.groups.next_wake_ms() == inf
 
 
 def test_all_bundles_of_a_node_are_asked_for_at_once() -> None:
@@ -190,7 +191,7 @@ def test_an_infeasible_group_is_recorded_after_a_while_and_keeps_waiting() -> No
     leader.plan()
     assert leader.group().missing.startswith("bundle 0 needs 4 CPU on one node")
     assert leader.groups.pending_reason(G) == leader.group().missing
-    assert leader.groups.next_wake_ms() is None
+    assert leader.groups.next_wake_ms() == inf
     leader.node(N2, 8)
     assert kinds(leader.answer(leader.plan()))[-1] == ("CommitBundles", N2)
     assert leader.group().missing == ""
@@ -299,7 +300,7 @@ def test_no_search_runs_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -
         leader.now_ms += 10_000.0
     found = len(looks.groups)
     assert found == 100  # and once more each, to report the missing resources
-    assert leader.groups.next_wake_ms() is None
+    assert leader.groups.next_wake_ms() == inf
 
     class Unread(dict[bytes, Any]):
         def __iter__(self) -> Any:
@@ -310,7 +311,7 @@ def test_no_search_runs_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -
         leader.do(c.KvPut("ns", b"k", b"%d" % number))
         leader.do(c.RegisterActor(ident(f"a{number}"), JOB, None, b"", "X", detached=True))
         leader.plan()
-        assert leader.groups.next_wake_ms() is None
+        assert leader.groups.next_wake_ms() == inf
     assert len(looks.groups) == found
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 from support.gcs.gcs_states import CAUSE, JOB, N1, N2, N3, A, ident
 from support.gcs.group_leader import G, H, Leader
@@ -22,7 +24,7 @@ def run(leader: Leader, ms: float = 0.0) -> list[Effect]:
     """Lets time pass, planning only when the manager asks to be woken."""
     until_ms = leader.now_ms + ms
     told = leader.answer(leader.plan())
-    while (wake_ms := leader.groups.next_wake_ms()) is not None and wake_ms <= until_ms:
+    while (wake_ms := leader.groups.next_wake_ms()) <= until_ms:
         leader.now_ms = max(leader.now_ms, wake_ms)
         told += leader.answer(leader.plan())
     leader.now_ms = until_ms
@@ -132,7 +134,7 @@ def test_as_many_damaged_groups_as_fit_become_complete(
     assert len(complete(leader)) == count // 2 and NEW not in complete(leader)
     assert sum(isinstance(each, ToNode) and isinstance(each.message, ReturnBundles) for each in told) == count // 2
     assert sum("preempted to repair" in reason_of(leader.group(each)) for each in groups) == count // 2
-    assert leader.groups.next_wake_ms() is None
+    assert leader.groups.next_wake_ms() == inf
     leader.node(N3, count)
     run(leader, 10_000)
     assert complete(leader) == set(groups)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from support.gcs.manager_leader import DRIVER, JOB, N1, N2, N3, A, B, Leader, ident
 
 from ftray.base.wire.messages import JobEnded, StartActor, StopActor
@@ -63,7 +65,7 @@ def test_actors_are_spread_by_their_resource_use() -> None:
     leader.register(A)
     assert leader.plan() == []
     assert leader.actors.pending_reason(A) == "waits until other actors or placement groups release resources"
-    assert leader.actors.next_wake_ms() is None
+    assert leader.actors.next_wake_ms() == inf
     leader.do(c.KillActor(ids[3], True, ""))
     (stop,) = leader.plan()
     assert isinstance(stop.message, StopActor) and stop.message.actor_id == ids[3]
@@ -104,7 +106,7 @@ def test_an_actor_that_fits_nowhere_is_reported_after_a_while_and_placed_when_a_
     assert isinstance(report, ReportInfeasible)
     assert report.missing.startswith("8 CPU is needed on one node; the most that any of 2 live nodes has is 4 CPU")
     assert leader.actors.pending_reason(A) in report.missing and "infeasible_timeout_ms" in report.missing
-    assert leader.plan() == [] and leader.actors.next_wake_ms() is None
+    assert leader.plan() == [] and leader.actors.next_wake_ms() == inf
     leader.do(c.RegisterNode(N3, "unix:/3", {"CPU": 8.0}, {}, 1, "host", 1))
     (start,) = leader.plan()
     assert isinstance(start.message, StartActor) and start.node_id == N3
@@ -208,7 +210,7 @@ def test_a_crash_loop_is_slowed_down() -> None:
         before_ms = leader.now_ms
         while not (effects := leader.plan()):
             wake_ms = leader.actors.next_wake_ms()
-            assert wake_ms is not None and wake_ms > leader.now_ms
+            assert leader.now_ms < wake_ms < inf
             assert "delayed" in leader.actors.pending_reason(A)
             leader.now_ms = wake_ms
         (start,) = effects
