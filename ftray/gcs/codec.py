@@ -21,7 +21,8 @@ from ftray.base.wire.messages import GcsResult
 from ftray.gcs.state.tables import ActorRecord, Change, Code, Record, Result, Table
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_changes = msgspec.msgpack.Decoder(tuple[list[Table], list[Change]]).decode
+decode_changes = msgspec.msgpack.Decoder(tuple[list[Table], list[Change]]).decode
+"""Returns the tables shown whole, and the changes. Raises msgspec.DecodeError or msgspec.ValidationError."""
 _decode_value = msgspec.msgpack.Decoder(bytes | int | None).decode
 _PAIR = b"\x92"
 _ARRAY32 = b"\xdd"
@@ -48,11 +49,6 @@ def join_changes(encoded: Sequence[bytes], whole: Iterable[Table] = ()) -> bytes
 def encode_changes(changes: Iterable[Change], whole: Iterable[Table] = ()) -> bytes:
     """The payload for these changes, which include all rows of the tables `whole`."""
     return join_changes([encode_change(change) for change in changes], whole)
-
-
-def decode_changes(payload: bytes | bytearray) -> tuple[list[Table], list[Change]]:
-    """The tables shown whole, and the changes. Raises msgspec.DecodeError or msgspec.ValidationError."""
-    return _decode_changes(payload)
 
 
 def encode_result(request: int, result: Result, leader_hint: str = "") -> tuple[GcsResult, bytes]:

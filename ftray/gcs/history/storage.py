@@ -124,6 +124,6 @@ class Retention:
                 if count <= limits.batches and total <= limits.size_bytes:
                     break
                 keys.append(key)
-                count = count - 1
-                total = total - size_bytes
+                count -= 1
+                total -= size_bytes
         return keys

@@ -505,11 +505,5 @@ def _explained(body: memoryview, error: Exception) -> CommandError:
     return CommandError(f"a malformed command ({name}: {error})")
 
 
-def _tag(kind: type) -> int:
-    tag = kind.__struct_config__.tag  # type: ignore[attr-defined]  # set by msgspec on each struct
-    assert isinstance(tag, int)
-    return tag
-
-
-COMMAND_NAMES: dict[int, str] = {_tag(kind): kind.__name__ for kind in AnyCommand.__args__}
+COMMAND_NAMES: dict[int, str] = {kind.__struct_config__.tag: kind.__name__ for kind in AnyCommand.__args__}
 """Tag -> name, for messages and tests."""

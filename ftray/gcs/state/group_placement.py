@@ -30,7 +30,7 @@ back).
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from math import inf
@@ -155,7 +155,9 @@ def missing(placement: Placement, group: GroupRecord) -> str:
     for index, each in asked.items():
         if not any(all(total.get(name, 0) >= each[name] for name in each) for total in nodes.values()):
             return f"bundle {index} needs {_show(each)} on one node{_most(nodes, each)}"
-    total = _sum(list(asked.values()))
+    total: Counter[str] = Counter()
+    for each in asked.values():
+        total.update(each)
     if group.strategy is Strategy.STRICT_PACK:
         kept = _kept(group)
         where = f"on node {kept[0].hex()}, where its other bundles are" if kept else "on one node (STRICT_PACK)"
@@ -449,14 +451,6 @@ def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: di
                     return True
                 node = home[each]
     return False
-
-
-def _sum(units: list[Units]) -> Units:
-    total: Units = {}
-    for each in units:
-        for name, amount in each.items():
-            total[name] = total.get(name, 0) + amount
-    return total
 
 
 def _resources(units: Units) -> list[str]:

@@ -13,8 +13,8 @@ inherit the reactor's descriptors and the arena); copy-on-write tables (a list o
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterator
+from itertools import chain, islice
 from struct import Struct
 from typing import NamedTuple
 
@@ -194,17 +194,9 @@ def decode_snapshot(data: bytes | memoryview, cluster_id: bytes | None) -> tuple
             "check the directory that it was started with"
         )
     store = Store()
-    tables: tuple[Sequence[Record], ...] = (
-        content.nodes,
-        content.jobs,
-        content.actors,
-        content.kv,
-        content.worker_failures,
-        content.groups,
-    )
-    for table_records in tables:
-        for record in table_records:
-            store.load(record)
+    tables = content.nodes, content.jobs, content.actors, content.kv, content.worker_failures, content.groups
+    for record in chain[Record](*tables):
+        store.load(record)
     for table in ENDED_MAX:
         keys = content.ended.get(table, [])
         if version == 1:

@@ -144,9 +144,7 @@ class Store:
 
     def commit(self, revision: int) -> list[Change]:
         """Ends the command: its net changes, one for each record."""
-        last: dict[tuple[Table, bytes], Record | None] = {}
-        for table, key, _, record in self._undo:
-            last[table, key] = record
+        last = {(table, key): record for table, key, _, record in self._undo}
         self._undo.clear()
         return [Change(revision, table, key, record) for (table, key), record in last.items()]
 
@@ -178,9 +176,7 @@ class Store:
 
     def named_actor(self, namespace: str, name: str) -> ActorRecord | None:
         """The live actor of that name."""
-        for actor_id in self._index.get(("name", namespace, name), ()):
-            return self.actors[actor_id]
-        return None
+        return next(iter(self._actors(("name", namespace, name))), None)
 
     def actors_of_job(self, job_id: bytes) -> list[ActorRecord]:
         """The job's actors that are alive or have a leftover process."""
@@ -222,15 +218,11 @@ class Store:
 
     def actor_in(self, worker_id: bytes) -> ActorRecord | None:
         """The live actor in this worker."""
-        for actor_id in self._index.get(("worker", worker_id), ()):
-            return self.actors[actor_id]
-        return None
+        return next(iter(self._actors(("worker", worker_id))), None)
 
     def named_group(self, namespace: str, name: str) -> GroupRecord | None:
         """The live placement group of that name."""
-        for group_id in self._index.get(("group_name", namespace, name), ()):
-            return self.placement_groups[group_id]
-        return None
+        return next(iter(self._groups(("group_name", namespace, name))), None)
 
     def groups_of_job(self, job_id: bytes) -> list[GroupRecord]:
         """Live placement groups of the job."""
