@@ -79,6 +79,10 @@ class _Read(msgspec.Struct, eq=False):
     immutable: bool = False
 
 
+def _ignore(*arguments: object) -> None:
+    """Stands for a callback that was not given."""
+
+
 class GcsClient:
     """One process's GCS client. `client_id` is unique per process (the worker id); only a raylet passes `node_id`.
 
@@ -89,8 +93,8 @@ class GcsClient:
 
     __slots__ = (
         "_closed", "_commands", "_keyed", "_known", "_links", "_reads", "_retries", "_request", "_sent_request",
-        "_sends", "_sequence", "_whole", "client_id", "node_id", "on_connected", "on_heads", "on_other", "reactor",
-        "revision", "seen",
+        "_sends", "_sequence", "_whole", "client_id", "closed_endpoints", "errors", "failures", "node_id",
+        "on_connected", "on_heads", "on_other", "reactor", "revision", "seen",
     )  # fmt: skip
 
     def __init__(
@@ -108,14 +112,20 @@ class GcsClient:
         self.reactor = reactor
         self.client_id = client_id
         self.node_id = node_id
-        self.on_other = on_other
-        self.on_connected = on_connected
-        self.on_heads = on_heads
+        self.on_other = on_other or _ignore
+        self.on_connected = on_connected or _ignore
+        self.on_heads = on_heads or _ignore
         self.revision = -1
         """The watches are up to date as of this revision."""
         self.seen = -1
         """The newest revision received in a result, a read or a change."""
         self._links = HeadLinks(reactor, endpoints, client_id, node_id, self)
+        self.failures = self._links.failures
+        """Why each endpoint tried since a leader last replied was unreachable or not the leader."""
+        self.errors = self._links.errors
+        """The exceptions behind `failures`, for the endpoints that have one (a refused token, for example)."""
+        self.closed_endpoints = self._links.closed_endpoints
+        """The endpoints among `failures` at which nothing listens."""
         self._closed = False
         self._request = 0
         self._sequence = 1
@@ -296,21 +306,6 @@ class GcsClient:
         if endpoints and not self.connected:
             self.endpoints[:] = endpoints
 
-    @property
-    def failures(self) -> dict[str, str]:
-        """Why each endpoint tried since a leader last replied was unreachable or not the leader."""
-        return self._links.failures
-
-    @property
-    def errors(self) -> dict[str, Exception]:
-        """The exceptions behind `failures`, for the endpoints that have one (a refused token, for example)."""
-        return self._links.errors
-
-    @property
-    def closed_endpoints(self) -> set[str]:
-        """The endpoints among `failures` at which nothing listens."""
-        return self._links.closed_endpoints
-
     def unavailable(self) -> GcsUnavailableError:
         """The error for a GCS timeout. It names each endpoint and its failure, unless a head's answer does."""
         failures = {each: self.failures.get(each, "") for each in self.endpoints}
@@ -396,17 +391,14 @@ class GcsClient:
                 self._send_read(read)
         self._sent_request = 0
         self._send_command()
-        if self.on_connected is not None:
-            self._call(self.on_connected, True)
+        self._call(self.on_connected, True)
 
     def on_leader_lost(self) -> None:
         self._sent_request = 0
-        if self.on_connected is not None:
-            self._call(self.on_connected, False)
+        self._call(self.on_connected, False)
 
     def on_all_heads(self, endpoints: Sequence[str]) -> None:
-        if self.on_heads is not None:
-            self._call(self.on_heads, endpoints)
+        self._call(self.on_heads, endpoints)
 
     def has_commands(self) -> bool:
         """Whether a command is still unanswered."""
@@ -433,7 +425,7 @@ class GcsClient:
         elif type(message) is GcsChanges:
             self._links.answered(message.revision)
             self._on_changes(message, payload)
-        elif self.on_other is not None:
+        else:
             self._call(self.on_other, message, payload)
 
     def _on_result(self, link: Link, message: GcsResult, payload: bytes | bytearray) -> None:

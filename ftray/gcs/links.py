@@ -83,6 +83,7 @@ class HeadLinks:
         self._owner = owner
         self.search = LeaderSearch(endpoints)
         self._timeouts = LinkTimeouts()
+        # The client shares these three collections, so they are never replaced.
         self.failures: dict[str, str] = {}
         """Why each endpoint that was tried did not answer, or does not lead, since a leader last answered."""
         self.errors: dict[str, Exception] = {}
