@@ -243,9 +243,19 @@ class Succession:
     # --- effects -----------------------------------------------------------------------------------------------------
 
     def _carry_out(self, effect: e.Effect) -> None:
+        peers = self._raylet.peers
         match effect:
-            case e.Send() | e.Reply() | e.Connect() | e.Deliver() | e.Broadcast():
-                self._send_to_nodes(effect)
+            case e.Send(node_id, message, payload):
+                if (peer := peers.alive.get(node_id)) is not None and peer.link is not None:
+                    peer.link.send(message, payload)
+            case e.Reply(node_id, message):
+                peers.reply(node_id, message)
+            case e.Connect(node_id):
+                peers.use(node_id)
+            case e.Deliver(node_id, message):
+                peers.send(node_id, message)
+            case e.Broadcast(message):
+                peers.broadcast(message)
             case e.ToProcess(worker_id, message):
                 self._raylet.clients.send(worker_id, message)
             case e.After(delay_ms, event):
@@ -273,23 +283,6 @@ class Succession:
             case e.ReportObjects(owners):
                 object_ids = [object_id for object_id, _, owner in self._raylet.store.primaries() if owner in owners]
                 self._raylet.copies.announce_primaries(b"", self._node_id, object_ids)
-            case _:
-                assert_never(effect)
-
-    def _send_to_nodes(self, effect: e.Send | e.Reply | e.Connect | e.Deliver | e.Broadcast) -> None:
-        peers = self._raylet.peers
-        match effect:
-            case e.Send(node_id, message, payload):
-                if (peer := peers.alive.get(node_id)) is not None and peer.link is not None:
-                    peer.link.send(message, payload)
-            case e.Reply(node_id, message):
-                peers.reply(node_id, message)
-            case e.Connect(node_id):
-                peers.use(node_id)
-            case e.Deliver(node_id, message):
-                peers.send(node_id, message)
-            case e.Broadcast(message):
-                peers.broadcast(message)
             case _:
                 assert_never(effect)
 
