@@ -223,6 +223,8 @@ def _attributes_of(kind: type, found: dict[str, Any]) -> dict[str, Any]:
             attributes.pop(name, None)
     elif own.get("__annotate_func__") is not None:  # Annotations are evaluated on access.
         attributes["__annotations__"] = annotations_of(kind)
+    if "__firstlineno__" in attributes:  # Setting `__module__` deletes it, so its place would vary between the copies.
+        attributes["__firstlineno__"] = attributes.pop("__firstlineno__")
     return attributes
 
 
