@@ -20,6 +20,7 @@ Rejected: patching functions inside cloudpickle (the replacement would itself be
 from __future__ import annotations
 
 import abc
+import annotationlib
 import collections.abc
 import copyreg
 import dataclasses
@@ -79,6 +80,7 @@ _state = system.process_local(_State)
 
 _ID_AT = {cloudpickle._make_skeleton_class: 4, cloudpickle._make_skeleton_enum: 5}
 """cloudpickle's makers of classes, with the argument index of the id by which it tracks a class across processes."""
+_ALIAS_VALUE = "_ftray_value"
 SOURCE = "_ftray_source"
 """The key of the source in a function's state."""
 _KINDS_OF_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
@@ -541,14 +543,36 @@ def _reduce_type_parameter(parameter: Any) -> Any:
 def _reduce_type_alias(alias: Any) -> Any:
     if _is_importable(alias):
         return alias.__name__
-    return make_type_alias, (alias.__name__, alias.__value__, alias.__type_params__)
+    value = annotationlib.call_evaluate_function(alias.evaluate_value, annotationlib.Format.FORWARDREF)
+    state = value, alias.__type_params__
+    return make_empty_alias, (alias.__name__, alias.__type_params__), state, None, None, fill_alias
 
 
 @stable_name
 def make_type_alias(name: str, value: Any, parameters: tuple[Any, ...]) -> Any:
-    """The equivalent of `type name[parameters] = value`."""
+    """The equivalent of `type name[parameters] = value`, for pickles from before 0.4.0."""
     kind: Any = typing.TypeAliasType
     return kind(name, value, type_params=parameters)
+
+
+@stable_name
+def make_empty_alias(name: str, parameters: tuple[Any, ...]) -> Any:
+    """An alias whose value is set afterwards, since that may contain the alias. Only the statement `type` makes one."""
+    stars = {typing.ParamSpec: "**", typing.TypeVarTuple: "*"}
+    declared = ", ".join(stars.get(type(each), "") + each.__name__ for each in parameters)
+    variables: dict[str, Any] = {"__name__": "__main__"}
+    exec(f"type {name}{declared and f'[{declared}]'} = {_ALIAS_VALUE}", variables)
+    return variables[name]
+
+
+@stable_name
+def fill_alias(alias: Any, state: tuple[Any, tuple[Any, ...]]) -> None:
+    """The statement has made new type parameters, which replace those in the value."""
+    value, parameters = state
+    own = {old: new for old, new in zip(parameters, alias.__type_params__) if type(old) is typing.TypeVar}
+    if own and (used := getattr(value, "__parameters__", ())) and own.keys() >= set(used):
+        value = value[tuple(own[each] for each in used)]
+    alias.evaluate_value.__globals__[_ALIAS_VALUE] = value
 
 
 def reduce_random_function(method: Any) -> Any:

@@ -118,3 +118,14 @@ def test_functions_with_lazy_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     exec(compile(program, "<program>", "exec", dont_inherit=True), module.__dict__)
     library, half = copy_of(module.__dict__["f"])()
     assert library.__name__ == "colorsys" and half == 0.5
+
+
+def test_type_aliases_may_contain_themselves_and_unknown_names() -> None:
+    type Json = dict[str, Json] | int
+    type Tree[T] = T | list[Tree[T]]
+    type Later = list[Unknown]  # noqa: F821
+    json, tree, later = copy_of((Json, Tree, Later))
+    assert json.__name__ == "Json" and json.__value__ == dict[str, json] | int
+    (parameter,) = tree.__type_params__
+    assert tree.__value__ == parameter | list[tree[parameter]]
+    assert typing.get_args(later.__value__)[0].__forward_arg__ == "Unknown"
