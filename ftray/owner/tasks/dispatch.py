@@ -703,8 +703,9 @@ class TaskDispatcher:
     def _report_priority(self, cls: ClassQueue) -> None:
         """The demand has the priority of the next task. A rise is sent at once."""
         if cls.queue and cls.rank[0] != cls.priority:
-            self.by_id[cls.class_id] = cls
-            self.report_demand(cls, at_once=cls.rank[0] > cls.priority)
+            if cls.want or cls.leases:  # The others may be thousands, of which the raylet need not know.
+                self.by_id[cls.class_id] = cls
+                self.report_demand(cls, at_once=cls.rank[0] > cls.priority)
             cls.priority = cls.rank[0]
 
     def _raise_demand(self, cls: ClassQueue) -> None:

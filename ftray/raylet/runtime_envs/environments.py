@@ -122,6 +122,7 @@ class Environment:
     __slots__ = (
         "creation_ms", "deaths", "env", "error", "users", "installation", "key", "packages", "parts", "preparing",
         "python", "resolved", "text", "timeout_ms", "timeouts_ms", "hash_seed", "job_id", "job_folder", "plan",
+        "plan_waiters",
     )  # fmt: skip
 
     def __init__(self, key: str, env: RuntimeEnv, job_id: bytes, hash_seed: int | None) -> None:
@@ -135,6 +136,7 @@ class Environment:
         self.timeout_ms = 0.0
         """The longest of these, for a worker's setup."""
         self.plan = Plan(env)
+        self.plan_waiters: list[Done] = []
         self.packages: dict[str, Package] = {}
         self.installation: Installation | None = None
         self.parts: list[Part] = []
@@ -354,23 +356,28 @@ class Environments:
         advance("")
 
     def _plan(self, environment: Environment, done: Done) -> None:
+        """A plan reads the project's folders, so all who wait for it share one."""
+
         async def make_plan() -> None:
+            error = ""
             try:
                 uris = [each.listing for each in project_of(environment.env).folders if each.listing]
                 listings = {uri: b"".join(await self._download(Package(uri, "").digest)) for uri in uris}
                 plan = await self._services.in_thread_when_possible(plan_for, environment.env, listings)
-            except ValueError as error:
-                with self._services.locked():
-                    done(str(error))
-                return
+            except ValueError as problem:
+                error = str(problem)
             with self._services.locked():
-                if environment.users and not environment.parts and not environment.resolved:
+                if not error and environment.users and not environment.resolved:
                     self._hold_parts(environment, plan)
-                done("")
+                waiters, environment.plan_waiters = environment.plan_waiters, []
+                for waiter in waiters:
+                    waiter(error)
 
         if environment.parts:
             done("")
-        else:
+            return
+        environment.plan_waiters.append(done)
+        if len(environment.plan_waiters) == 1:
             self._services.start(make_plan)
 
     def _hold_parts(self, environment: Environment, plan: Plan) -> None:

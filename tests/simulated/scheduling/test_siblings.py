@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from zipfile import ZipFile
 
 import pytest
 from support.simulation import simulated
@@ -12,6 +13,7 @@ import ftray
 from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
 from ftray.features.core import get_core
 from ftray.owner.tasks.siblings import ASKING_MAX, ASKING_MIN, SIBLINGS_MIN
+from ftray.raylet.runtime_envs import environments
 from ftray.sim.cluster.nodes import MEMORY_BYTES
 
 MB = 1 << 20
@@ -156,3 +158,24 @@ def test_a_barrier_of_more_tasks_than_the_limit_on_leases_opens(cluster):
     barrier = Barrier.remote()
     meet = ftray.remote(lambda barrier: ftray.get(barrier.meet.remote()))
     assert ftray.get([meet.remote(barrier) for _ in range(6)], timeout=30) == [None] * 6
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_classes_that_wait_for_one_environment_share_its_plan(cluster, tmp_path, monkeypatch):
+    plans = []
+    real = environments.plan_for
+
+    def plan_slowly(env, listings):
+        time.sleep(1)
+        plans.append(env)
+        return real(env, listings)
+
+    monkeypatch.setattr(environments, "plan_for", plan_slowly)
+    with ZipFile(wheel := tmp_path / "empty-1-py3-none-any.whl", "w") as archive:
+        archive.writestr("empty.py", "")
+    function = ftray.remote(runtime_env={"py_modules": [str(wheel)]})(work)
+    refs = [function.options(memory=MB + number, priority=number * 7 % 30).remote() for number in range(30)]
+    time.sleep(0.1)
+    assert sum(cls.declared for cls in get_core().submitter.dispatcher.by_id.values()) < 20
+    ftray.get(refs)
+    assert len(plans) == 1
