@@ -214,6 +214,10 @@ def wait(
 
     Returns (ready, not ready), both in input order; `ready` has at most `num_returns` items. A failed task counts as
     ready. A generator is ready when its next item is available or it has ended.
+
+    A call takes time in proportion to the list. A loop is fastest if it passes the not-ready list back, to which it may
+    append. For very many references, `ftray.util.as_completed` takes constant time for each.
+
     Raises TypeError unless given a list of references, ValueError for duplicates or a `num_returns` out of range.
 
     `progress` is as in `get`. A loop that passes the not-ready list back in has one bar. `ray_waitables` is Ray's
@@ -240,7 +244,7 @@ def wait(
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
         raise UsageTypeError("ftray.wait takes a list of references: use ftray.wait([ref])")
-    if type(refs) is list and num_returns == 1 and num_returns is not True and core.objects.is_remainder(refs):
+    if type(refs) is list and num_returns == 1 and num_returns is not True and core.objects.continues_loop(refs):
         try:
             return core.objects.wait(refs, 1, timeout)
         except AttributeError:

@@ -48,6 +48,25 @@ def test_each_call_returns_the_first_ready_reference_without_a_scan(cluster):
     assert not [length for length in SCANS if WATCHED_MIN <= length < COUNT - 1]
 
 
+@simulated(nodes=0, driver_cpus=2)
+def test_a_loop_that_appends_references_needs_few_scans(cluster):
+    SCANS.clear()
+    rng = Random(0)
+    pending = [nap.remote() for _ in range(COUNT)][::-1]
+    for _ in range(3 * COUNT):
+        (done,), rest = ftray.wait(pending)
+        assert done == next(filter(is_ready, pending))
+        assert rest == [ref for ref in pending if ref != done]
+        pending = rest
+        pending.append(nap.remote(rng.choice((0.001, 0.01))))
+    assert len(SCANS) < 10
+    for extra, error in (pending[3], ValueError), ("no reference", TypeError):
+        pending.append(extra)
+        with pytest.raises(error):
+            ftray.wait(pending)
+        pending.pop()
+
+
 @simulated(nodes=0, driver_cpus=1)
 def test_the_program_may_change_its_list_between_two_calls(cluster):
     gate = nap.remote(1_000)

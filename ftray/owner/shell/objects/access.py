@@ -938,6 +938,24 @@ class ObjectAccess(StoreClient):
         """
         return bool(refs) and self._rest == (id(refs), len(refs), id(refs[-1]))
 
+    def continues_loop(self, refs: list[Any]) -> bool:
+        """Whether the list is the remainder. A long one stays that if the program appends new references to it."""
+        list_id, count, last_id = self._rest
+        if list_id != id(refs) or not WATCHED_MIN <= count < len(refs) or last_id != id(refs[count - 1]):
+            return self.is_remainder(refs)
+        from ftray.owner.shell.objects.list_watch import ListWatch  # few processes need it
+
+        watch, self._list_watch = self._list_watch, None
+        try:
+            if all(ref._objects is self for ref in refs[count:]):
+                watch = watch or ListWatch(self, refs[:count])
+                if watch.extend(refs, count):
+                    self._rest = list_id, len(refs), id(refs[-1])
+        except AttributeError:
+            pass  # The caller reports the item that is no reference.
+        self._list_watch = watch
+        return self.is_remainder(refs)
+
     def next_of_remainder(self, refs: Any) -> tuple[list[Any], list[Any]] | None:
         """Fast path of `wait` for the list it last returned, if the first item is ready; else None."""
         known = self._rest

@@ -2,8 +2,9 @@
 
 Role: shell, not under the lock. The list's objects are watched once for the whole loop, so a call costs no scan.
 
-The program may change its list between two calls, and only a scan would show that. So each answer is checked against
-the list, and the list is scanned before a timeout is reported, and when a call has waited much longer than that takes.
+The program may append to its list between two calls, as a crawler does. Only a scan would show any other change. So
+each answer is checked against the list, and the list is scanned before a timeout is reported, and when a call has
+waited much longer than that takes.
 
 Rejected: keeping the references to compare them (that would keep their objects after the program has dropped them).
 """
@@ -33,6 +34,17 @@ class ListWatch:
         """A heap of the positions of ready objects. Some have left the list."""
         self._arrivals = Arrivals(objects, paces_producers=True)
         self._arrivals.add(self._positions)
+
+    def extend(self, refs: list[Any], count: int) -> bool:
+        """Watches the references after the first `count`. False, and nothing changes, if the list has had one of them
+        before, or if this watch has outgrown the list."""
+        positions = self._positions
+        added = {ref._id: position for position, ref in enumerate(refs[count:], len(positions))}
+        if len(positions) > 2 * count or len(added) != len(refs) - count or not positions.keys().isdisjoint(added):
+            return False
+        positions.update(added)
+        self._arrivals.add(added)
+        return True
 
     def close(self) -> None:
         self._arrivals.close()
