@@ -148,8 +148,7 @@ class RemoteFunction(Runs[F]):
             uses_gpus=bool(self._needs.get("GPU")),
             place=placing.group,
         )
-        if _is_measured_separately(options):
-            info = info.measured_separately(options.name)
+        info = _measured_for(info, options)
         retriable = max_retries != 0
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
         is_plain = retriable and options.copies == 1 and checkpointing is None and core.outbox is None
@@ -182,8 +181,7 @@ class RemoteFunction(Runs[F]):
         earlier = self._ftray_info
         if info.function_id == earlier.function_id:
             info = earlier
-        elif _is_measured_separately(binding.options):
-            info = info.measured_separately(binding.options.name)
+        elif (info := _measured_for(info, binding.options)).mean_us < 0:
             info.take_estimates(earlier)
         self._ftray_info, binding.changes, binding.watch = info, snapshot.changes, snapshot.watch
         return binding
@@ -314,10 +312,12 @@ class RemoteFunction(Runs[F]):
 RemoteFunction.__module__ = "ftray.api.remote_function"  # Stored pickles and the keys of checkpoints have this name.
 
 
-def _is_measured_separately(options: TaskOptions) -> bool:
-    """Whether tasks with these options get their own estimates of time and memory, apart from the function's others."""
-    runs_differently = options.max_calls or options.place or options.speculative or options.timeout_s
-    return bool(runs_differently or options.copies > 1 or options.name or options.labels)
+def _measured_for(info: FunctionInfo, options: TaskOptions) -> FunctionInfo:
+    """Tasks with some options get their own estimates of time and memory, apart from the function's others."""
+    kind = options.max_calls, bool(options.place), options.speculative, options.timeout_s > 0, options.copies > 1
+    if any(kind) or options.name or options.labels:
+        return info.measured_separately(options.name, (*kind, bool(options.labels)))
+    return info
 
 
 def _scheduling_class(core: Core, name: str, placing: Placing, environment: str, retriable: bool) -> ClassQueue:

@@ -6,7 +6,7 @@ waits for its result, it is no retry or reconstruction, and one of its pipelines
 - The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
 - The pipeline has a real part in that. So other pipelines pass.
 - Its consumer has its next input already, will end sooner than a spill would take, or has a backlog of readers that
-  wait only for work that is under way.
+  wait only for work that is under way, or for their own consumer.
 
 Beyond its budget, a pipeline first gets what its oldest waiting reader lacks, since nothing is freed before that. Once
 the counted bytes exceed the stores, as in a shuffle, a running producer no longer stands for a consumer's next input.
@@ -284,7 +284,9 @@ class Backpressure:
         is_minor = (own_bytes + more_bytes) * len(self._pipelines) <= MINOR_SHARE * capacity_bytes < self._bytes
         if is_minor and len(self._pipelines) > 1:
             return False
-        if self._bytes + pipeline.unread_bytes + more_bytes > share * capacity_bytes:
+        line = self.throttled.get(next(iter(pipeline.waiting))) if pipeline.waiting else None
+        unread_bytes = max(pipeline.unread_bytes, 0 if line is None else line.held_for.unread_bytes)
+        if self._bytes + unread_bytes + more_bytes > share * capacity_bytes:
             return True
 
         def is_node_full(node_id: bytes) -> bool:
@@ -331,7 +333,8 @@ class Backpressure:
                         return True
                 elif is_quick and (self._ends_soon(reader, pipeline) or not reader.cls.resources):
                     return True
-        return backlog > len(pipeline.producers) + 1 and not any(self._held_inputs(next_readers, producer))
+        hungry = [x for x in next_readers if x not in self.throttled or self.throttled[x].held_for is pipeline]
+        return backlog > len(pipeline.producers) + 1 and not any(self._held_inputs(hungry, producer))
 
     def _held_inputs(self, readers: list[TaskRecord], producer: TaskRecord) -> Iterator[TaskRecord]:
         """The throttled tasks that these readers wait for, in their order. The `producer` counts as throttled, and
@@ -378,6 +381,8 @@ class Backpressure:
         if not (consumers := self.consumers.of_results(task)):
             return False
         line = self.lines.get(consumers)
+        if consumers[0].program_reads:  # A program usually reads in its own order, and later tiers would come first.
+            rank = rank[0], 0
         if self._frees_space(task):
             saturated = None
         elif line is not None and not was_released and line.rank >= rank:
@@ -487,10 +492,10 @@ class Backpressure:
             task = line.queue[0]
             rank = line.rank
             if full := self._full_pipelines(self._consumers_of_held(task), task):
-                busy = {x.cls for x in line.released if x.state is QUEUED}
+                busy = {_line_for_leases(x) for x in line.released if x.state is QUEUED}
                 needed = self._held_inputs(_next_readers(full[0])[:1], task)
                 fit = (x for x in chain(needed, [task]) if x in line.throttled and x.options.priority == rank[0])
-                if (first := next((x for x in fit if x.cls not in busy), None)) is None:
+                if (first := next((x for x in fit if _line_for_leases(x) not in busy), None)) is None:
                     return
                 task = first
                 if (saturated := self._saturated(full, task)) is not None:
@@ -532,6 +537,12 @@ def _next_readers(pipeline: Pipeline) -> list[TaskRecord]:
     ends = (islice(end, count + SEARCHED_MAX) for end in (pipeline.waiting, reversed(pipeline.waiting)))
     readers = dict.fromkeys(chain(*ends))
     return sorted(readers, key=lambda task: (task.state is not WAITING, submission_order(task)))[:count]
+
+
+def _line_for_leases(task: TaskRecord) -> object:
+    """Tasks that each state their own amounts have a class each, but wait for leases as one (`siblings.py`)."""
+    siblings = task.cls.siblings
+    return siblings if siblings is not None and siblings.has_line else task.cls
 
 
 def _is_quick(task: TaskRecord, size_bytes: int) -> bool:

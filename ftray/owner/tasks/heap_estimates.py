@@ -87,7 +87,7 @@ class HeapEstimates:
         task = next(iter(lease.inflight.values()), None)
         if task is None or not self._dispatcher.has_variants(task.cls):
             return
-        function, sample = self._measured.setdefault(lease.lease_id, (task.function, _Sample(has_ended=False)))
+        function, sample = self._measured.setdefault(lease.lease_id, (task.function.measured, _Sample(has_ended=False)))
         if len(self._measured) > LEASES_MAX:
             del self._measured[next(iter(self._measured))]
         if size_bytes:
@@ -121,7 +121,7 @@ class HeapEstimates:
 
     def _leases_of(self, function: FunctionInfo) -> list[Lease]:
         running = (lease for lease in self._dispatcher.leases.values() if lease.inflight)
-        return [lease for lease in running if next(iter(lease.inflight.values())).function is function]
+        return [lease for lease in running if next(iter(lease.inflight.values())).function.measured is function]
 
     def _count_small_tasks(self, function: FunctionInfo, history: _History) -> None:
         """Nodes do not report those, but the leases that run the function know how many tasks they have finished."""
@@ -136,7 +136,7 @@ class HeapEstimates:
         if estimate != function.heap_bytes:
             function.heap_bytes = estimate
             dispatcher = self._dispatcher
-            tasks = dispatcher.take_out(lambda task: task.function is function and task.original is None)
+            tasks = dispatcher.take_out(lambda task: task.function.measured is function and task.original is None)
             dispatcher.requeue(tasks)
 
 

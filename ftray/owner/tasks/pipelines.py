@@ -167,7 +167,10 @@ class Consumers:
         program waiting."""
         results = list(self._results(task))
         waiters = [waiter for entry in results for waiter in islice(entry.waiters or (), WAITERS_MAX)]
+        later = (x for entry in self._results_of_chain(task) for x in islice(entry.waiters or (), WAITERS_MAX))
         if not results or any(hasattr(waiter, "remaining") for waiter in waiters):
+            return ()
+        if any(0 < getattr(waiter, "remaining", 0) <= BARRIER_ARGUMENTS for waiter in later):
             return ()
         if all(getattr(waiter, "has_input", False) for waiter in waiters):
             return Consumer(program_reads=origin_of(task)), *self.usual(task)
@@ -198,9 +201,19 @@ class Consumers:
         readers = [waiter.task for waiter in waiters if hasattr(waiter, "task") and waiter.task.state is WAITING]
         return [] if any(len(reader.deps) > BARRIER_ARGUMENTS for reader in readers) else readers
 
+    def _results_of_chain(self, task: TaskRecord) -> Iterator[Entry]:
+        """The large results that further tasks make from this task's alone."""
+        for _ in range(SEARCHED_MAX):
+            stages = self._next_stages(task)
+            if len(stages) != 1 or len(stages[0].deps) != 1 or stages[0].actor is not None:
+                return
+            task = stages[0]
+            if task.function.output_bytes:
+                yield from self._results(task)
+
     def watch(self, task: TaskRecord, on_added: Callable[[TaskRecord, bool], None]) -> None:
-        """Calls `on_added(task, is_patient)` for each further waiter of its results."""
-        for entry in self._results(task):
+        """Calls `on_added(task, is_patient)` for each further waiter of its results, and of those made from them."""
+        for entry in (*self._results(task), *self._results_of_chain(task)):
             entry.waiters = _WatchedWaiters(entry.waiters or (), task, on_added)
 
     def _results(self, task: TaskRecord) -> Iterator[Entry]:

@@ -9,7 +9,10 @@ Rules: `retries.py` says which failure spends which budget. -1 is unlimited. No 
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+from operator import attrgetter
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -25,12 +28,15 @@ MEAN_WEIGHT = 0.125
 DEFAULT_OPTIONS = TaskOptions()
 
 
+_WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
+
+
 class FunctionInfo:
     """The identity of a remote function or method, and the measurements of its tasks in this process."""
 
     __slots__ = (
-        "captured_ids", "export", "first_site", "function_id", "heap_bytes", "is_checkpointed", "mean_us", "name",
-        "output_bytes", "own_name",
+        "__weakref__", "_variants", "captured_ids", "export", "first_site", "function_id", "heap_bytes",
+        "is_checkpointed", "mean_us", "name", "output_bytes", "own_name",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, own_name: str, given_name: str = "") -> None:
@@ -52,14 +58,29 @@ class FunctionInfo:
         """The memory estimate by which the function's tasks are admitted; 0 if they need too little to matter."""
         self.is_checkpointed = False
         """Whether a restarted job reuses the function's results."""
+        self._variants: WeakValueDictionary[Hashable, FunctionInfo] | None = None
 
-    def measured_separately(self, given_name: str) -> FunctionInfo:
-        """Returns the same function under another name, without measurements."""
-        copy = FunctionInfo(self.function_id, self.own_name, given_name)
-        copy.first_site = self.first_site
-        copy.export = self.export
-        copy.captured_ids = self.captured_ids
-        return copy
+    def measured_separately(self, given_name: str, kind: Hashable) -> FunctionInfo:
+        """Returns the same function with measurements of its own. Those of one `kind` share them, if their names differ
+        only in numbers: programs call `.options` for each task."""
+        if self._variants is None:
+            self._variants = WeakValueDictionary()
+        key = kind, given_name.translate(_WITHOUT_DIGITS)
+        if (variant := self._variants.get(key)) is None:
+            variant = self._variants[key] = FunctionInfo(self.function_id, self.own_name, given_name)
+            variant.first_site = self.first_site
+            variant.export = self.export
+            variant.captured_ids = self.captured_ids
+        return variant.named(given_name or self.own_name)
+
+    def named(self, name: str) -> FunctionInfo:
+        """Returns one with that name, which shares the measurements of this one."""
+        return self if name == self.name else _Renamed(self, name)
+
+    @property
+    def measured(self) -> FunctionInfo:
+        """The one that stands for all that share its measurements."""
+        return self
 
     def take_estimates(self, earlier: FunctionInfo) -> None:
         """Starts with the measurements of an earlier version of the function."""
@@ -69,6 +90,27 @@ class FunctionInfo:
 
     def add_time(self, work_us: float) -> None:
         self.mean_us = work_us if self.mean_us < 0 else self.mean_us + (work_us - self.mean_us) * MEAN_WEIGHT
+
+
+def _forwarded(name: str) -> Any:
+    return property(attrgetter(f"_shared.{name}"), lambda self, value: setattr(self._shared, name, value))
+
+
+class _Renamed(FunctionInfo):
+    """Has a name of its own, and everything else in common with another one."""
+
+    __slots__ = ("_shared",)
+    heap_bytes = _forwarded("heap_bytes")
+    mean_us = _forwarded("mean_us")
+    measured = _forwarded("measured")
+    output_bytes = _forwarded("output_bytes")
+
+    def __init__(self, shared: FunctionInfo, name: str) -> None:
+        self._shared = shared
+        self.name = name
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._shared, name)
 
 
 class Envelopes(msgspec.Struct, array_like=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from itertools import pairwise
 
 import pytest
@@ -170,6 +171,28 @@ def as_completed():
     return ftray.put(sorted(numbers)), list(range(COUNT))
 
 
+def loop_behind_two_stages():
+    refs = deque(copy.remote(load.remote(number)) for number in range(COUNT))
+    numbers = []
+    while refs:
+        numbers.append(get(refs.popleft())[0])
+        time.sleep(0.05)
+    return ftray.put(numbers), list(range(COUNT))
+
+
+@ftray.remote
+def add(total, block):
+    time.sleep(0.02)
+    return total + block[0]
+
+
+def fold(options_of):
+    total = 0
+    for number in range(COUNT):
+        total = add.remote(total, load.options(**options_of(number)).remote(number))
+    return total, sum(range(COUNT))
+
+
 def three_owners():
     nested = ftray.remote(lambda: get(stages()[0]))
     return [nested.remote() for _ in range(3)], [list(range(COUNT))] * 3
@@ -183,6 +206,10 @@ PROGRAMS = {
     "slow submission": slow_submission,
     "wait loop": wait_loop,
     "as_completed": as_completed,
+    "loop behind two stages": loop_behind_two_stages,
+    "own amounts": lambda: fold(lambda number: {"memory": 1000 + number * 37 % COUNT}),
+    "own names": lambda: fold(lambda number: {"name": f"load-{number}"}),
+    "options for each task": lambda: fold(lambda number: {"timeout_s": 60}),
     "three owners": three_owners,
     "stages": stages,
     "pairs": pairs,
@@ -332,15 +359,27 @@ def test_actors_that_are_fed_in_turn_work_together(cluster):
     assert time.monotonic() - started < 3.5
 
 
+@pytest.mark.parametrize("has_stage", [False, True])
 @pytest.mark.parametrize("in_order", [True, False])
 @small_store
-def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster, in_order):
-    refs = loads()
+def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster, in_order, has_stage):
+    refs = [copy.remote(ref) for ref in loads()] if has_stage else loads()
     started = time.monotonic()
     for ref in refs if in_order else ftray.util.as_completed(refs, yield_obj_refs=True):
         get(ref)
         time.sleep(0.01)
     assert time.monotonic() - started < 0.9
+
+
+@pytest.mark.parametrize("wanted", [slice(None), slice(-1, None)], ids=["all", "the last"])
+@small_store
+def test_a_late_get_behind_two_stages_does_not_wait_for_a_stall(cluster, wanted):
+    refs = [copy.remote(ref) for ref in loads()]
+    wait_until(throttled, 1, "tasks are held")
+    time.sleep(0.1)
+    started = time.monotonic()
+    get(refs[wanted])
+    assert time.monotonic() - started < 0.5
 
 
 @pytest.mark.parametrize("caller", ["the owner", "another process"])

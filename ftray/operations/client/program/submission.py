@@ -92,7 +92,7 @@ class ClientSubmitter(TaskSubmitter):
         function = task.function
         shared = (
             function.function_id,
-            id(function),
+            id(function.measured),
             function.own_name,
             function.name,
             task.method,

@@ -57,7 +57,7 @@ class Submissions:
             info.export = code.exports[0]
             if len(code.variants) >= m.TEMPLATES_MAX:
                 code.variants.clear()
-            info = code.variants.setdefault((template.name, template.variant), info)
+            info = code.variants.setdefault(template.variant, info).named(template.name)
         self._templates[template.slot] = template, info, cls
 
     def _class_of(self, wanted: m.SchedulingClass, name: str) -> ClassQueue:
