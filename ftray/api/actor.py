@@ -309,6 +309,7 @@ class ActorClass(Makes[T, P]):
             durable=bool(options.get("durable")),
             is_internal=hasattr(self.__wrapped__, "__ftray_internal__"),
             concurrency=actor_facts.max_concurrency(options, known.asynchronous) + sum(groups.values()),
+            group_limits=dict(groups),
         )
 
     def _ftray_redefine(self, cls: type) -> None:
@@ -592,6 +593,7 @@ def current_actor(core: Core) -> ActorHandle:
         out_of_order=creation.out_of_order,
         durable=creation.durable,
         concurrency=creation.max_concurrency + sum(creation.concurrency_groups.values()),
+        group_limits=dict(creation.concurrency_groups),
     )
     record = ask_gcs(core, "current_actor", core.gcs.actor, worker.actor_id)
     if record is None:

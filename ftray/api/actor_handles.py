@@ -113,6 +113,7 @@ class ActorHandle(Of[T_co]):
             self._ftray_calls: ActorCalls = core.actors.watch(task_id_of(ref._id), facts.class_name)
             self._ftray_calls.out_of_order = facts.out_of_order
             self._ftray_calls.concurrency = facts.concurrency
+            self._ftray_calls.group_limits = facts.group_limits
             self._ftray_calls.pending_max = facts.max_pending_calls
             self._ftray_calls.inflight_max = max(self._ftray_calls.inflight_max, facts.concurrency)
             if facts.durable:

@@ -97,6 +97,7 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     """The actor's key, if the results of some methods are stored (`api/checkpoints/methods.py`)."""
     concurrency: int = 1
     """How many calls run at once, in all groups together."""
+    group_limits: dict[str, int] = {}
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):

@@ -26,7 +26,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
-from itertools import chain, islice, repeat
+from itertools import chain, repeat
 from typing import Any
 
 from msgspec import Struct
@@ -89,7 +89,7 @@ class ActorCalls:
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
         "waiting", "worker_id", "busy_since_s", "cut_off", "permit", "_permit_number", "_permit_call", "charges",
-        "_process", "latest_id", "is_detached", "concurrency", "replies_s",
+        "_process", "latest_id", "is_detached", "concurrency", "group_limits", "replies_s",
     )  # fmt: skip
 
     def __init__(
@@ -110,6 +110,7 @@ class ActorCalls:
         self.busy_since_s = 0.0
         """A Unix time before which no call in flight has started, for the job's cost."""
         self.concurrency = 1
+        self.group_limits: dict[str, int] = {}
         self.replies_s: list[float] = []
         """The times of the latest replies, one for each call that may run. Each has let a queued call start."""
         self.link: Any = None
@@ -174,8 +175,14 @@ class ActorCalls:
 
     def started(self) -> list[tuple[TaskRecord, float]]:
         """The calls that probably run, each with an estimate of the Unix time at which it began."""
-        slots_s = chain(repeat(0.0, self.concurrency - len(self.replies_s)), self.replies_s)
-        calls = islice(self.inflight.values(), self.concurrency)
+        limits = {"": self.concurrency - sum(self.group_limits.values()), **self.group_limits}
+        running: dict[str, list[TaskRecord]] = {}
+        for call in self.inflight.values():
+            group = call.options.concurrency_group
+            running.setdefault(group if group in limits else "", []).append(call)
+        calls = [call for group, each in running.items() for call in each[: limits[group]]]
+        slots = sum(limits[group] for group in running)
+        slots_s = chain(repeat(0.0, slots - len(self.replies_s)), self.replies_s[-slots:])
         return [(call, max(call.created_s, self.busy_since_s, slot_s)) for call, slot_s in zip(calls, slots_s)]
 
     # --- sending -----------------------------------------------------------------------------------------------------

@@ -229,3 +229,14 @@ def test_a_call_that_was_taken_out_stays_out_when_its_arguments_come() -> None:
     taken = calls.take()
     assert taken is not None
     assert taken.task_id == b"1"
+
+
+def test_only_as_many_calls_count_as_started_as_their_group_runs() -> None:
+    calls = ActorCalls(TaskTable(), b"a", "A", b"h")
+    calls.concurrency = 1002
+    calls.group_limits = {"io": 2}
+    alive(calls)
+    submit(calls, *(call(number, group="io") for number in range(5)))
+    assert len(pushed(calls)) == 5
+    calls.on_replies([10.0, 20.0, 30.0])
+    assert [(task.task_id, start_s) for task, start_s in calls.started()] == [(b"0", 20.0), (b"1", 30.0)]
