@@ -118,10 +118,8 @@ class TlsSocket:
                         break
                     records.append(record)
                 return b"".join((*records, record)) if records else record  # It is empty after close_notify.
-            except ssl.SSLWantReadError:
-                pass
-            except ssl.SSLError as error:
-                raise self._failure(error) from None
+            except OSError as error:
+                self._check_read(error)
             if not records:
                 raise BlockingIOError(errno.EAGAIN, "the TLS record is incomplete")
             return b"".join(records)
@@ -136,13 +134,17 @@ class TlsSocket:
                         if not (count := self._session.read(min(size - at, RECORD_BYTES), view[at:])):
                             return at  # close_notify
                         at += count
-                except ssl.SSLWantReadError:
-                    pass
-                except ssl.SSLError as error:
-                    raise self._failure(error) from None
+                except OSError as error:
+                    self._check_read(error)
                 if not at and not self._fill(BATCH_BYTES):
                     break
             return at
+
+    def _check_read(self, error: OSError) -> None:
+        """Raises unless a read only lacks input. The session makes no system calls, but CPython reports the last one
+        that has failed for any TLS socket in this thread, such as a task's own (gh-148594)."""
+        if type(error) is not ssl.SSLWantReadError and isinstance(error, ssl.SSLError):
+            raise self._failure(error) from None
 
     def _fill(self, size_bytes: int) -> bool:
         """Reads the socket once; False at its end. Raises BlockingIOError until the handshake is over."""

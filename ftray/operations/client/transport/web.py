@@ -10,6 +10,7 @@ import base64
 import os
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -103,6 +104,11 @@ def _as_plain_socket[T](call: Callable[[Any], T], argument: object) -> T:
         return call(argument)
     except ssl.SSLWantReadError, ssl.SSLWantWriteError:
         raise BlockingIOError from None
+    except OSError:
+        # CPython would report this error for the thread's next connection too (gh-148594). A failed setting clears it.
+        with suppress(ssl.SSLError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")
+        raise
 
 
 class WebSocket(_Wrapper):

@@ -11,6 +11,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +173,37 @@ def test_a_stream_survives_partial_writes_and_reads(into: bool, ours: str) -> No
             if len(received) == len(data):
                 break
         assert (received, out) == (data, b"")
+
+
+@pytest.mark.parametrize("into", [False, True])
+def test_the_failure_of_another_tls_socket_in_the_thread_breaks_no_link(into: bool, ours: str) -> None:
+    left, right = socket.socketpair()
+    near, far = socket.socketpair()
+    with ThreadPoolExecutor(1) as thread:
+        accepted = thread.submit(folders.load(ours).https.wrap_socket, far, server_side=True)
+        broken = ssl.create_default_context(cafile=f"{ours}/ca.crt").wrap_socket(near, server_hostname="localhost")
+        accepted.result().close()
+    with left, right, broken:
+        left.setblocking(False)
+        right.setblocking(False)
+        sender = TlsSocket(left, ours)
+        receiver = TlsSocket(right, ours, session_dir="")
+        sender.send(b"first")
+        for end in (receiver, sender, receiver, sender):
+            with contextlib.suppress(BlockingIOError):
+                end.recv(65536)
+        sender.send(b"second")
+        record = right.recv(100)
+        with pytest.raises(OSError):
+            broken.send(b"lost")
+        view = memoryview(bytearray(100))
+        left.send(record[:10])
+        with pytest.raises(BlockingIOError):
+            receiver.recv_into(view) if into else receiver.recv(100)
+        left.send(record[10:])
+        assert receiver.recv(100) == b"second"
+        with pytest.raises(ssl.SSLError):  # This clears the thread's errors, for the next tests.
+            ssl.create_default_context().set_ciphers("none")
 
 
 class Ends:
