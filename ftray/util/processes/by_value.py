@@ -34,10 +34,11 @@ class ValuePickler(Pickler):
         if inheritance.names is None or not issubclass(type(obj), FunctionType | type):
             return super().reducer_override(obj)
         is_main = obj.__module__ in MAIN_NAMES
-        if is_main and inheritance.has_definition(obj) and _find(obj.__qualname__) is obj:
+        if is_main and (path := inheritance.name_of(obj)) and _find(path) is obj:
             space = main_globals()
             late = {name: space[name] for name in inheritance.late_globals(obj) if _is_picklable(space.get(name))}
-            return (_find, (obj.__qualname__,), late, None, None, _add_globals) if late else NotImplemented
+            is_standard = path == obj.__qualname__ and not late
+            return NotImplemented if is_standard else (_find, (path,), late, None, None, _add_globals)
         parts = super().reducer_override(obj)
         if parts is NotImplemented and obj.__module__ == "__mp_main__":  # cloudpickle takes it for a module.
             reducer = self._dynamic_function_reduce if type(obj) is FunctionType else cloudpickle._class_reduce

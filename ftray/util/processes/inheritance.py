@@ -118,6 +118,13 @@ class Inheritance:
         name = definition.__qualname__.partition(".")[0]
         return "<" not in definition.__qualname__ and self.has(name, main_globals().get(name))
 
+    def name_of(self, definition: Any) -> str:
+        """The name under which the other side has a definition, or ''. A class from a factory is under its global."""
+        if self.has_definition(definition):
+            return str(definition.__qualname__)
+        is_made = isinstance(definition, type) and "<" in definition.__qualname__
+        return next((name for name in self._values if self.has(name, definition)), "") if is_made else ""
+
     def late_globals(self, definition: Any) -> tuple[str, ...]:
         """The globals that a definition reaches, and that the program has made after workers got their own."""
         if (found := self._late.get(definition)) is None:
