@@ -97,7 +97,10 @@ class Plan(msgspec.Struct):
         words = [python if word == sys.executable else word for word in self.command]
         variables = expand(self.env.env_vars(), os.environ)
         path = variables.get("PATH") or os.pathsep.join([os.path.dirname(python), os.environ.get("PATH", os.defpath)])
-        return Command(words, cwd, path, {name: text for name, text in variables.items() if name.startswith("UV_")})
+        # uv would choose the newest Python that it finds, and workers need the cluster's.
+        of_uv = {"UV_PYTHON": os.environ.get("UV_PYTHON") or f"3.{sys.version_info.minor}"}
+        of_uv |= {name: text for name, text in variables.items() if name.startswith("UV_")}
+        return Command(words, cwd, path, of_uv)
 
 
 def _has_folder(folder: Folder, listings: Mapping[str, bytes]) -> bool:
