@@ -312,6 +312,7 @@ def test_a_hidden_tab_asks_for_nothing(page):
     )
     page.clock.run_for(60_000)
     assert page.evaluate("asked") == 0
+    page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 600)  # Otherwise the next poll could be counted too.
     page.evaluate(hide, False)
     assert page.evaluate("asked") == 1
 

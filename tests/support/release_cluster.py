@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,6 +29,10 @@ def extract(commit: str, folder: Path) -> Path:
     except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs git and a clone whose history has the release at commit {commit}")
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    if not hasattr(os, "memfd_create"):
+        shutil.copy(Path(__file__).parent / "programs" / "missing_calls.py", folder / "sitecustomize.py")
+        for guard in folder.glob("ftray/jobs/guard.py"):  # It runs without `site`.
+            guard.write_text(guard.read_text().replace("setsid=True", "setpgroup=0"))
     return folder
 
 

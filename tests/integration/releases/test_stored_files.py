@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -121,8 +120,6 @@ def cluster() -> Iterator[ReleaseCluster]:
 
 @pytest.fixture
 def release(commit: str, release_at) -> Path:
-    if commit == RELEASES[0] and not hasattr(os, "memfd_create"):
-        pytest.skip("the first release does not run on this build of Python")
     return release_at(commit)
 
 
