@@ -382,6 +382,15 @@ def test_a_late_get_behind_two_stages_does_not_wait_for_a_stall(cluster, wanted)
     assert time.monotonic() - started < 0.5
 
 
+@small_store
+def test_a_task_that_waits_for_all_blocks_gets_them_although_their_readers_wait_for_it(cluster):
+    refs = loads()
+    gate = ftray.remote(lambda refs: ftray.wait(refs, num_returns=len(refs), fetch_local=False) and [0]).remote(refs)
+    started = time.monotonic()
+    assert get([first.remote(ref, gate) for ref in refs]) == list(range(COUNT))
+    assert time.monotonic() - started < 0.9
+
+
 @pytest.mark.parametrize("caller", ["the owner", "another process"])
 @small_store
 def test_a_paused_actor_does_not_keep_a_caller_waiting(cluster, caller):

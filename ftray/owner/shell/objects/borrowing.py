@@ -32,6 +32,8 @@ class _Reader(Callback):
 
     __slots__ = ("link",)
     link: Link
+    remaining = 1
+    """As for a thread that blocks, backpressure does not hold back what it waits for."""
 
 
 class Borrowing:
