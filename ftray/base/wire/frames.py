@@ -18,6 +18,8 @@ from ftray.exceptions import ProtocolError
 PREFIX = Struct("<II")
 PREFIX_BYTES = PREFIX.size
 LARGE_BYTES = 1 << 16
+HUNGRY_BYTES = 1 << 20
+"""More than a TLS socket decrypts at once, so that `fill` leaves nothing in it."""
 
 
 def encode_frame(header: bytes, payload_bytes: int) -> bytes:
@@ -29,11 +31,13 @@ class FrameDecoder:
     """Splits a stream into `(header, payload)` frames. `feed` raises ProtocolError for a length over the limit.
     `allocate` makes the buffer for a large payload."""
 
-    __slots__ = ("_allocate", "_buffer", "_filled", "_header", "_large", "_payload_len", "frame_bytes_max")
+    __slots__ = ("_allocate", "_buffer", "_filled", "_header", "_large", "_payload_len", "frame_bytes_max", "is_hungry")
 
     def __init__(self, frame_bytes_max: int, allocate: Callable[[int], bytearray] = bytearray) -> None:
         self._allocate = allocate
         self.frame_bytes_max = frame_bytes_max
+        self.is_hungry = False
+        """Whether a frame lacks so much that `fill` pays."""
         self._buffer = b""
         self._large: bytearray | None = None
         """A large header or payload, collected in place: joining chunks repeatedly would be quadratic."""
@@ -57,6 +61,7 @@ class FrameDecoder:
             take = min(len(data), len(large) - self._filled)
             large[self._filled : self._filled + take] = data[:take]
             self._filled += take
+            self.is_hungry = len(large) - self._filled > HUNGRY_BYTES
             if self._filled < len(large):
                 return
             data = data[take:]
@@ -97,11 +102,20 @@ class FrameDecoder:
         if position < end:
             self._buffer = data[position:] if position else data
 
+    def fill(self, read_into: Callable[[memoryview], int]) -> int:
+        """Reads straight into the frame that is being collected, and returns the count. `feed` must follow."""
+        assert self._large is not None
+        count = read_into(memoryview(self._large)[self._filled :])
+        self._filled += count
+        self.is_hungry = len(self._large) - self._filled > HUNGRY_BYTES
+        return count
+
     def _collect(self, header: bytes | None, size: int, begun: bytes = b"") -> None:
         self._header = header
         self._large = self._allocate(size)
         self._filled = len(begun)
         self._large[: self._filled] = begun
+        self.is_hungry = size - self._filled > HUNGRY_BYTES
 
     @property
     def pending_bytes(self) -> int:

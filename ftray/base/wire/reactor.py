@@ -99,7 +99,10 @@ def _payload_buffer(size_bytes: int) -> bytearray:
         return bytearray(size_bytes)
     import ctypes  # It takes milliseconds to import.
 
-    buffer = bytearray(size_bytes + ALIGNMENT_BYTES)
+    # `bytearray(size)` would touch each page first, while the sender waits.
+    signature = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)
+    allocate = signature(("PyByteArray_FromStringAndSize", ctypes.pythonapi))
+    buffer: bytearray = allocate(None, size_bytes + ALIGNMENT_BYTES)
     address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
     del buffer[: -address % ALIGNMENT_BYTES]  # A bytearray drops bytes at either end without moving the rest.
     del buffer[size_bytes:]
@@ -691,7 +694,8 @@ class Reactor:
 
     def _receive(self, link: Link) -> None:
         try:
-            data = link.sock.recv(RECEIVE_BYTES)
+            filled = link.decoder.is_hungry and link.decoder.fill(link.sock.recv_into)
+            data = b"" if filled else link.sock.recv(RECEIVE_BYTES)
         except BlockingIOError:
             return
         except (TlsError, ProtocolError) as error:
@@ -700,7 +704,7 @@ class Reactor:
         except OSError as error:
             self._on_connection_lost(link, f"read failed: {error}")
             return
-        if not data:
+        if not (data or filled):
             cut = " in the middle of a frame" if link.decoder.pending_bytes or link.handshake is not None else ""
             self._on_connection_lost(link, "closed by the peer" + cut)
             return

@@ -15,10 +15,12 @@ from typing import Any
 
 from ftray.base import system
 from ftray.base.ids import value_id_of
-from ftray.base.serialization.codec import deserialize, deserialize_args, loading_refs
+from ftray.base.serialization.arrays import aligned
+from ftray.base.serialization.codec import ALIGNMENT_BYTES, deserialize, deserialize_args, loading_refs
 from ftray.base.serialization.errors import load_task_error
 from ftray.base.serialization.pointers import Slice, is_pointer, owner_in, place_in, slice_in
 from ftray.base.wire.messages import ERROR, IN_STORE, INLINE, Dependency
+from ftray.base.wire.reactor import ALIGNED_BYTES_MIN
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import Item
@@ -102,9 +104,13 @@ class ArgumentLoader:
         slices: list[tuple[int | str, Slice]] = []
         containers: dict[bytes, Dependency] = {}
         pointers: list[tuple[int | str, tuple[bytes, Any]]] = []
+        whole = aligned(payload) if len(payload) - offset >= ALIGNED_BYTES_MIN else None
         for dep in message.deps:
             value: Any = dep.value
-            if value.kind == INLINE:
+            if whole is not None and value.kind == INLINE and not (dep.owner or offset % ALIGNMENT_BYTES):
+                value = deserialize(whole[offset : offset + value.size])
+                offset += dep.value.size
+            elif value.kind == INLINE:
                 data = payload[offset : offset + value.size]
                 offset += value.size
                 if dep.container is not None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from ftray.base.serialization.codec import ALIGNMENT_BYTES, PACKED
 from ftray.base.serialization.errors import error_payload
 from ftray.base.serialization.pointers import head_of, is_pointer, place_in, pointer
 from ftray.base.wire import values as kinds
@@ -17,6 +18,7 @@ from ftray.base.wire.durable_calls import with_key
 from ftray.base.wire.frames import PREFIX
 from ftray.base.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.base.wire.metrics import RETRIES
+from ftray.base.wire.reactor import ALIGNED_BYTES_MIN
 from ftray.base.wire.task_messages import PushTask
 from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.owner.references.table import Entry
@@ -238,7 +240,10 @@ class DependencyResolver:
                 deps.append(Dependency(position, object_id, owner, endpoint, value))
             if data:
                 parts.append(data)
-        if (size := sum(map(len, parts))) > self._runtime.config.frame_bytes_max:
+        if (size := sum(map(len, parts))) >= ALIGNED_BYTES_MIN and task.actor is None:
+            parts = _padded(deps, parts)
+            size = sum(map(len, parts))
+        if size > self._runtime.config.frame_bytes_max:
             deps, payload = self._oversized_arguments(task, size)
             parts = [payload]
             size = len(payload)
@@ -312,3 +317,16 @@ class DependencyResolver:
             )
         )
         return [Dependency(0, b"", b"", "", Value(kinds.ERROR, len(error)))], task.args + error
+
+
+def _padded(deps: list[Dependency], parts: list[bytes]) -> list[bytes]:
+    """Lengthens the values with buffers so that each next one is aligned. The worker then reads them without a copy."""
+    padded = parts[:1]
+    size = len(parts[0])
+    for dep, data in zip((dep for dep in deps if dep.value.kind != kinds.IN_STORE), parts[1:], strict=True):
+        padding = -(size + len(data)) % ALIGNMENT_BYTES if data[0] == PACKED and not dep.owner else 0
+        if padding:
+            dep.value = Value(kinds.INLINE, len(data) + padding)
+        padded += data, bytes(padding)
+        size += len(data) + padding
+    return padded
