@@ -20,7 +20,7 @@ SUITE = Suite(
 
 
 def _row(name: str, title: str, program: str, count: int, **properties: Any) -> Row:
-    usual: dict[str, Any] = {"systems": (FTRAY, RAY, DASK), "group": program.partition(":")[0]}
+    usual: dict[str, Any] = {"systems": (FTRAY, RAY, DASK), "group": program.partition(":")[0], "repeats": 3}
     return Row(SUITE, name, title, program, targets=[Target(5, BEST)], arguments={"count": count}, **usual | properties)
 
 
@@ -28,8 +28,17 @@ ROWS = (
     _row("arguments", "10,000 objects of 80 KB as one task's arguments", "shapes:arguments", 10_000),
     _row("returns", "3,000 results of 80 KB from one task", "shapes:returns", 3_000),
     _row("get", "10,000 objects of 160 KB in one `get`", "shapes:gather", 10_000),
-    _row("queued", "50,000 queued tasks", "shapes:queued", 50_000),
-    _row("million", "a million queued tasks", "shapes:queued", 10**6, systems=(FTRAY, RAY), group="", default=False),
+    _row("queued", "50,000 queued tasks", "shapes:queued", 50_000, repeats=1),
+    _row(
+        "million",
+        "a million queued tasks",
+        "shapes:queued",
+        10**6,
+        systems=(FTRAY, RAY),
+        group="",
+        default=False,
+        repeats=1,
+    ),
     _row("large-object", "an array of 2 GB, stored and read", "shapes:large_object", 2 * 10**9),
     _row("stencil", "the shortest task at 50 % efficiency (METG)", "stencil:metg", 1_000, unit="µs"),
 )

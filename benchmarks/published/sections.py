@@ -109,7 +109,8 @@ ENVELOPE = Section(
     "The first five rows are the shapes of Ray's scalability envelope, timed from the first object or task to the last "
     "value. Ray's own test queues a million tasks, and stores a larger object. The last row is Task Bench's "
     "minimum effective task granularity (METG): the time of a step at which a stencil of dependent tasks, with a "
-    "column for each CPU, uses half of the CPUs' time. The driver shares those CPUs.",
+    "column for each CPU, uses half of the CPUs' time. The driver shares those CPUs. The rows with arrays mostly "
+    "time the kernel, which provides fresh memory to every system alike.",
     [row for row in envelope.ROWS if row.default],
     whole_programs=False,
 )
