@@ -40,7 +40,8 @@ AZURITE := .ci/azurite/node_modules
 BIOME := .ci/biome/node_modules
 COMPARISONS := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
-TORCH := torch==2.16.0
+# EvoTorch needs `torch.jit.script`, which 2.16 has removed.
+TORCH := torch==2.15.0
 MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 

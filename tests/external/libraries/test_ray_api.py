@@ -31,7 +31,7 @@ LEFT_OUT = {
     ),
     "fields of runtime environments that are refused": tuple(
         f"runtime_env:RuntimeEnv.{name}"
-        for name in ("conda_*", "py_container_*", "image_uri", "java_jars", "nsight", "rocprof_sys")
+        for name in ("conda_*", "py_container_*", "image_uri", "java_jars", "nsight", "preload_modules", "rocprof_sys")
     ),
     "helpers of Ray's own implementation": (
         ":widgets", "*:T", "runtime_env:*_fields", "runtime_env:*proto*", "runtime_env:RuntimeEnvConfig.default_config",
@@ -48,6 +48,7 @@ LEFT_OUT = {
         "dag:CollectiveOutputNode", "dag:*Future", "dag:DAGContext",
     ),
     "`ftray.client` is a package; a client connects with `init`": (":client",),
+    "ftray follows the leading head by itself": ("exceptions:GcsPassiveError",),
     "macOS, and slices of TPU pods": ("util.accelerators:APPLE_*", "util.accelerators:tpu"),
 }  # fmt: skip
 """Reason -> patterns of `module:name`."""

@@ -46,7 +46,7 @@ def sent(value: Any) -> Any:
     return stored(value)()
 
 
-@pytest.mark.filterwarnings("ignore:ComplexHalf")
+@pytest.mark.filterwarnings("ignore:ComplexHalf", "ignore:BComplex32")
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("count", [6, 5_000, 2 * LARGE])
 def test_each_dtype_arrives_bit_for_bit(dtype: torch.dtype, count: int) -> None:
