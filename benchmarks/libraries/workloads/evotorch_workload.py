@@ -3,7 +3,6 @@ one with the same seed does. Then PGPE with gradients computed on the actors mus
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -41,7 +40,7 @@ def search(problem: Problem) -> Any:
     return searcher.status["center"].clone()
 
 
-def watched(x: Any, calls: Iterator[int] = itertools.count()) -> Any:  # noqa: B008
+def watched(x: Any, calls: Iterator[int] = iter(range(1 << 30))) -> Any:  # noqa: B008
     probe.visit(may_die=next(calls) == GENERATIONS // 2)
     return rastrigin(x)
 
