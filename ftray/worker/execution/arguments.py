@@ -104,7 +104,8 @@ class ArgumentLoader:
         slices: list[tuple[int | str, Slice]] = []
         containers: dict[bytes, Dependency] = {}
         pointers: list[tuple[int | str, tuple[bytes, Any]]] = []
-        whole = aligned(payload) if len(payload) - offset >= ALIGNED_BYTES_MIN else None
+        # An actor gets copies, because one view in its state would keep the whole frame.
+        whole = aligned(payload) if len(payload) - offset >= ALIGNED_BYTES_MIN and not is_call else None
         for dep in message.deps:
             value: Any = dep.value
             if whole is not None and value.kind == INLINE and not (dep.owner or offset % ALIGNMENT_BYTES):

@@ -28,3 +28,18 @@ def test_arrays_of_any_size_arrive_aligned_and_without_a_copy_among_other_values
     *found, gap = ftray.get(inspect.remote(*refs, last=ftray.put([ftray.put(7)])))
     assert found == [[(size, size % 251) for size in sizes], others, 7]
     assert 80_000 < gap < 81_000 and gap % 64 == 0
+
+
+def test_an_actor_gets_copies_so_that_one_array_does_not_keep_the_others():
+    def memory_of(value):
+        while (base := getattr(value, "base", None)) is not None or (base := getattr(value, "obj", None)) is not None:
+            value = base
+        return value
+
+    @ftray.remote
+    class Keeper:
+        def held_bytes(self, *arrays):
+            return max(memoryview(memory_of(each)).nbytes for each in arrays)
+
+    refs = [ftray.put(np.zeros(80_001, np.uint8)) for _ in range(ALIGNED_BYTES_MIN // 80_000 + 1)]
+    assert ftray.get(Keeper.remote().held_bytes.remote(*refs)) < 100_000
