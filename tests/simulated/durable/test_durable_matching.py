@@ -285,3 +285,17 @@ def test_other_values_are_other_calls(cluster, tmp_path):
     assert posted(tmp_path, {"swapped": swapped, "polls": polls}) == {"swapped": ["a", "b"], "polls": []}
     with pytest.raises(ftray.exceptions.RepeatedCallError, match=r"Book\.run has run again, .* call of Book\.post"):
         posted(tmp_path, {"all differs": all_differs})
+
+
+@simulated()
+def test_a_call_that_waited_for_its_argument_at_a_crash_need_not_be_repeated(cluster, tmp_path):
+    def method(book, again):
+        runs = tmp_path / "runs"
+        with runs.open("a") as file:
+            file.write(".")
+        if runs.read_text() == "..":
+            ftray.wait([book.post.remote(steady.remote("c", 0))], timeout=0.02)
+            die()
+        one_by_one(lambda name: steady.remote(name, 0))(book, again)
+
+    assert posted(tmp_path, {"twice": method}) == {"twice": NAMES}

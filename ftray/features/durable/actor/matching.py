@@ -201,7 +201,7 @@ class CallMatcher:
         for call in self.calls.values():
             was_open = bool(call.candidates)
             self._decide(call)
-            if was_open or call.send is not None:
+            if was_open or call.send is not None or call.task.task_id in self.to_examine:
                 self._record_again(call)
         self.calls = {}
         self._open.clear()
@@ -219,12 +219,17 @@ class CallMatcher:
             self._decide(call)
             self._read_later(call)
 
+    def is_unsent(self, task: TaskRecord) -> bool:
+        """Whether no call with this key can have left while the log has only the first record of it."""
+        return task.task_id in self.to_examine and task.key == task.task_id
+
     def describe(self, task: TaskRecord, payload: bytes) -> EarlyCall:
         name = task.function.own_name
         if task.idempotency_key:
             method = with_key(task.method, task.idempotency_key)
             return EarlyCall(task.actor.actor_id, method, name, task.num_returns, b"", (), ())
         early = EarlyCall(task.actor.actor_id, task.method, name, task.num_returns, payload, _positions(task), ())
+        early.required_of = task.parent_id if task.is_journaled else b""
         if (call := self.calls.get(task.task_id)) is not None:
             # The key of an open call has not been used, so the next run must not prefer it to those of its candidates.
             sources = [Source(x.object_id) for x in call.sources] if call.candidates else call.sources

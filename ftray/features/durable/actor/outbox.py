@@ -357,8 +357,8 @@ class Outbox(Feature):
         early = self._matcher.describe(item.task, item.payload)
         if early.actor_id in self._tracked.new_actors:
             early.ends_with_attempt = not self._reaches_lasting_actor(item.task)
-        if item.task.is_journaled and not early.ends_with_attempt:
-            early.required_of = item.task.parent_id
+        if self._matcher.is_unsent(item.task):
+            early.required_of = b""
         return early
 
     def _record_begun(self) -> None:
@@ -391,7 +391,8 @@ class Outbox(Feature):
             if self._matcher.calls:
                 self._matcher.close()
             task_id = call.message.task_id
-            left = {key: early for key, early in self.logic.earlier.items() if early.required_of == task_id}
+            lasting = [(key, early) for key, early in self.logic.earlier.items() if not early.ends_with_attempt]
+            left = {key: early for key, early in lasting if early.required_of == task_id}
             for early in left.values():
                 early.required_of = b""
         for key, early in () if call.message.accepts_differences else left.items():
@@ -472,7 +473,7 @@ class Outbox(Feature):
         for call in (*plan.recorded, *plan.unrecorded):
             call.item.payload = b""
         self._warn_of_limit()
-        if lasting := [early for early in step.unmatched.values() if early.required_of]:
+        if lasting := [x for x in step.unmatched.values() if x.required_of and not x.ends_with_attempt]:
             self._warn_of_unmatched(lasting)
 
     def replace_restored(self, calls: list[Outgoing[Submitted]]) -> None:

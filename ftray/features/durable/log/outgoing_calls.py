@@ -199,7 +199,6 @@ class OutgoingCalls[T]:
             return False
         if (former := self._log.early.items.get(call.key)) is not None:
             early.ends_with_attempt = former.ends_with_attempt
-            early.required_of = former.required_of
         self._log.early.set(call.key, early)
         return True
 
