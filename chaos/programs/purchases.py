@@ -37,6 +37,10 @@ class Shop:
     def count(self, amount):
         self.counted += amount
 
+    @ftray.method(read_only=True)
+    def has_sold(self, orders):
+        return set(orders) <= set(self.sales)
+
     def summary(self):
         return sorted(self.sales) + [-1] * (abs(self.tickets - len(self.sales)) + abs(self.counted - len(self.sales)))
 
@@ -61,7 +65,9 @@ def buy_and_fail(step, shop, orders, size, work):
 
 def buy_in_subtasks(step, shop, orders, size):
     subtask = ftray.remote(num_cpus=0, max_retries=-1)(buy)
-    ftray.get([subtask.remote(step, shop, [order], size) for order in orders[:: 1 if attempt() else -1]])
+    # A subtask without a predecessor is known only by its place, so the order changes once all have one.
+    is_reversed = ftray.get(shop.has_sold.remote(orders)) and attempt() % 2
+    ftray.get([subtask.remote(step, shop, [order], size) for order in orders[:: -1 if is_reversed else 1]])
 
 
 def buy_with_progress(step, shop, orders, size):

@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections import namedtuple
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import pytest
@@ -232,6 +233,21 @@ def test_subtasks_keep_their_own_outcomes_and_may_get_other_arguments(cluster):
     till = Till.remote()
     assert twice(reordered) == [(3, 4), (5, 6), (1, 2)]
     assert twice(lambda: [get(in_a_task(subtask, name, time.time())) for name in "de"]) == [(7, 8), (9, 10)]
+
+
+@simulated()
+def test_a_subtask_that_only_an_outer_attempt_has_had_keeps_its_outcome(cluster):
+    def subtask(name):
+        return name, get(till.add.remote())
+
+    def inner(orders):
+        return [get(in_a_task(subtask, name)) for name in orders[attempt()]]
+
+    def outer():
+        return twice(partial(inner, ["a", "ba"])) if attempt() else inner(["ab"])
+
+    till = Till.remote()
+    assert twice(outer) == [("b", 2), ("a", 1)]
 
 
 @simulated()

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
-from ftray.features.durable.log.journal_holders import OPENING_CALLS, Holder, Pool
+from ftray.features.durable.log.journal_holders import OPENING_CALLS, UNOBSERVABLE, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
 
@@ -104,8 +104,12 @@ class Journal:
 
     def find(self, holder: Holder, method: str, digest: bytes, has_arguments: bool) -> bytes | None:
         """Returns the key of the entry that a call repeats, if any. `repeat` must follow."""
-        for level, pool in self._pools_for(holder):
-            traits = holder.traits[:1] if level.kind is Kind.METHOD else pool.traits_for(holder)
+        pools = list(self._pools_for(holder))
+        # The order of submissions may vary too, so it counts only where the arguments do not.
+        is_named = any(pool.has_lasting_arguments(holder) for _, pool in pools)
+        usual_traits = [*holder.traits[: 2 if is_named else 3], UNOBSERVABLE]
+        for level, pool in pools:
+            traits = holder.traits[:1] if level.kind is Kind.METHOD else usual_traits
             others = pool.sole_entry(digest) if has_arguments and level.kind is not Kind.METHOD else []
             for keys in (pool.take(digest, traits, self.entries), [x for x in others if x not in self._reads]):
                 for key in keys:

@@ -14,7 +14,7 @@ from ftray.features.durable.log.records import JournalEntry
 OPENING_CALLS = 16
 """A caller with many entries keeps its first ones, which a retry may repeat before it loads its progress."""
 _NONE = pickle.dumps(None, 5)
-_UNOBSERVABLE = ("",)
+UNOBSERVABLE = ("",)
 """The trait of an entry whose outcome says nothing."""
 
 Trait = tuple[bytes | str | int, ...]
@@ -93,12 +93,12 @@ class Pool:
         if holder.lost:
             self.with_losses.append(holder)
 
-    def traits_for(self, holder: Holder) -> list[Trait]:
-        """The order of submissions may vary too, so it counts only where the arguments do not."""
+    def has_lasting_arguments(self, holder: Holder) -> bool:
+        """Whether this caller, or an earlier one with its function, has had the arguments of a rival."""
         name = holder.traits[1]
         if name in self._names:
             self._named.add(name[0])
-        return [*holder.traits[: 2 if name[0] in self._named else 3], _UNOBSERVABLE]
+        return name[0] in self._named
 
     def add(self, key: bytes, entry: JournalEntry, holder: Holder) -> None:
         self._by_digest.setdefault(entry.digest, []).append((key, holder))
@@ -134,4 +134,4 @@ class Pool:
 
 
 def _traits(entry: JournalEntry, holder: Holder) -> list[Trait]:
-    return [*holder.traits, _UNOBSERVABLE] if entry.reply == _NONE and not entry.is_read else holder.traits
+    return [*holder.traits, UNOBSERVABLE] if entry.reply == _NONE and not entry.is_read else holder.traits
