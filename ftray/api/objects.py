@@ -134,6 +134,7 @@ def get(
     if refs is None:
         refs = object_refs
     core = get_core(refs)
+    core.runtime.waits += 1
     if progress or (core.shows_progress and progress is None):
         from ftray.api.display.progress import tracking
 
@@ -241,6 +242,7 @@ def wait(
             session.runtime.cluster_used = True
             return found
     core = get_core(refs)
+    core.runtime.waits += 1
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
         raise UsageTypeError("ftray.wait takes a list of references: use ftray.wait([ref])")

@@ -1,10 +1,11 @@
 """Tells which of the variables that a function or class reads have changed.
 
 Role: shell, on the user's thread. A `Watch` walks what the pickle of the code would contain, and remembers which object
-each variable, attribute and item is. Each call then compares identities, which runs none of the user's code.
+each variable, attribute and item is. Each call then compares identities.
 
-Rule: the cost of a call is bounded for each variable. Beyond `ITEMS_MAX` items, only a container's length and a sample
-are compared. An object of a library is not looked into. A notebook also expires all watches at the end of each cell.
+Rule: the cost of a call is bounded for each variable. Beyond `ITEMS_MAX` items, each call compares only a container's
+length and a sample. The rest, and the objects of libraries, are left to `contents.py`. A notebook also expires all
+watches at the end of each cell.
 
 Rejected: pickling at each call (ten times the cost of a submission); watchers of dicts (they need C).
 """
@@ -13,7 +14,6 @@ from __future__ import annotations
 
 import copyreg
 import functools
-import logging
 from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -23,6 +23,7 @@ from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, No
 from typing import Any
 from weakref import WeakSet
 
+from ftray.api.calls.contents import CHANGES_MAX, Contents, may_change, warn_of_changes
 from ftray.base import system
 from ftray.base.config import Config
 from ftray.base.origins import loaded_attribute, namespace_of
@@ -38,16 +39,11 @@ from ftray.base.serialization.reached_code import (
     space_of,
 )
 
-log = logging.getLogger("ftray.worker")
-
 ITEMS_MAX = 256
 """How many items and attributes inside one variable are compared."""
 SAMPLE_ITEMS = 16
 BUFFER_BYTES_MAX = 16 << 10
 """An array up to this size is compared whole."""
-RESIZES_MAX = 100
-"""A large container is followed through this many changes of length. Sending a list that grows with each call would
-take quadratic time."""
 _WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
 _IMMUTABLE_TYPE = 1 << 8
 _PLAIN_WRAPPERS = frozenset((SimpleNamespace, ChainMap, UserDict, UserList))
@@ -64,6 +60,7 @@ class Leaf:
         self.sample = self._sample()
         self._contents = _contents(value)
         self.may_change = self._contents is not None or self._kind not in (None, tuple, frozenset)
+        self.is_whole = is_ndarray(type(value)) and value.nbytes <= BUFFER_BYTES_MAX and not value.dtype.hasobject
 
     def _sample(self) -> list[Any]:
         if self._kind is list:
@@ -76,7 +73,7 @@ class Leaf:
     def is_same(self) -> bool:
         if self._kind is None:
             return bool(_contents(self.value) == self._contents)
-        if self.resizes >= RESIZES_MAX:
+        if self.resizes >= CHANGES_MAX:
             return True
         try:
             return not self.is_resized() and all(map(is_, self._sample(), self.sample))
@@ -91,8 +88,6 @@ def _items(kind: Any, value: Any) -> Iterable[Any]:
 
 def _contents(value: Any) -> Any:
     """The bytes of an array, or of a sample of a large one. None for any other value."""
-    if type(value) is bytearray:
-        return len(value), value[:: 1 if len(value) <= BUFFER_BYTES_MAX else len(value) // ITEMS_MAX]
     if not is_ndarray(type(value)):
         return None
     if value.nbytes <= BUFFER_BYTES_MAX:
@@ -117,6 +112,11 @@ class Variable:
         self.seen: set[int] = set()
         self.room: list[int] = [ITEMS_MAX]
         """How many more items may be watched. The variables inside a value share it."""
+        self.outermost = (id(holder) if names else 0), key
+
+    @property
+    def name(self) -> str:
+        return ".".join(map(str, self.names))
 
     def is_current(self) -> bool:
         return self.space.get(self.key, UNBOUND) is self.value and all(check() for check in self.checks)
@@ -128,9 +128,12 @@ Variables = dict[tuple[int, Any], Variable]
 
 class Watch:
     """What some code reads, as it was when the code was pickled. `earlier` is the watch that this one replaces, and
-    `more_code` is what `add_pickled` has found before."""
+    `more_code` is what `add_pickled` has found before. A watch that `only_lists` the variables hashes no contents."""
 
-    def __init__(self, code: Any, earlier: Watch | None = None, more_code: Iterable[Any] = ()) -> None:
+    def __init__(
+        self, code: Any, earlier: Watch | None = None, more_code: Iterable[Any] = (), only_lists: bool = False
+    ) -> None:
+        self._only_lists = only_lists
         self.variables: Variables = {}
         self.holders: dict[int, Any] = {}
         self.shapes: dict[int, list[Any]] = {}
@@ -144,9 +147,17 @@ class Watch:
         self._functions: list[FunctionType] = []
         self._ahead: deque[tuple[Variable, Any]] = deque()
         self._former_leaves = earlier.leaves if earlier else {}
+        self.contents: dict[tuple[int, Any], Contents] = {}
+        """By outermost variable."""
+        self._former_contents = earlier.contents if earlier else {}
+        outdated = [key for key, leaf in self._former_leaves.items() if not leaf.is_same()]
+        for contents in self._former_contents.values():
+            contents.forget(outdated)
+            contents.is_same()  # `is_current` may have stopped at another change.
         self._walk(self.root)
         self._add_code(more_code)
         self._former_leaves = {}
+        self._former_contents = {}
 
     def is_current(self) -> bool:
         """A hot path."""
@@ -156,7 +167,7 @@ class Watch:
         for check in self._checks:
             if not check():
                 return False
-        return True
+        return not self.contents or all(map(Contents.is_same, self.contents.values()))
 
     def is_empty(self) -> bool:
         return not (self._bindings or self._checks or self.leaves)
@@ -189,7 +200,7 @@ class Watch:
         return {key: each for key, each in self.variables.items() if key not in old or not old[key].is_current()}
 
     def _sources_of(self, cache: Variable) -> Variables:
-        sources = Watch(cache.value)
+        sources = Watch(cache.value, only_lists=True)
         for function in self._functions:
             for name in set(cache.names).intersection(names_changed_by(function)):
                 uses, others = reads_to_fill(function.__code__, name)
@@ -232,6 +243,7 @@ class Watch:
             self._bindings.append((variable.space, key, variable.value))
             if outer is not None:
                 variable.room = outer.room
+                variable.outermost = outer.outermost
         self._ahead.append((variable, step))
 
     def _add_check(self, variable: Variable, check: Callable[[], bool]) -> None:
@@ -266,6 +278,8 @@ class Watch:
                 ahead += wrapped
             elif variable.room[0] > 0 or id(value) in self.shapes:
                 ahead += self._add_object(variable, value)
+            else:
+                self._add_contents(variable, value)
 
     def _add_code_of(self, values: Iterable[Any]) -> None:
         for value in values:
@@ -340,19 +354,23 @@ class Watch:
         leaf = self.leaves.get(id(value)) or self._former_leaves.get(id(value))
         if leaf is None or not leaf.is_same():
             leaf = Leaf(value, 0 if leaf is None else leaf.resizes + leaf.is_resized())
-            if leaf.resizes == RESIZES_MAX:
-                log.warning(
-                    "remote code uses %s, a large %s whose length has changed %d times between calls. Later calls do "
-                    "not see further changes inside it, which would send it again each time: pass what a call needs "
-                    "as an argument",
-                    ".".join(map(str, variable.names)),
-                    type(value).__name__,
-                    RESIZES_MAX,
-                )
+            if leaf.resizes == CHANGES_MAX:
+                warn_of_changes(variable.name, f"whose length has changed {CHANGES_MAX} times")
         self.leaves[id(value)] = leaf
         if leaf.may_change:
             self._add_check(variable, leaf.is_same)
+        if leaf.resizes < CHANGES_MAX and not leaf.is_whole:
+            self._add_contents(variable, value)
         self._add_code_of(leaf.sample)
+
+    def _add_contents(self, variable: Variable, value: Any) -> None:
+        if self._only_lists or not may_change(type(value)):
+            return
+        earlier = self._former_contents.get(variable.outermost)
+        contents = self.contents.get(variable.outermost) or Contents(variable.name, earlier)
+        if contents.add(value, earlier):
+            variable.checks.append(lambda: id(value) not in contents.changed)
+            self.contents[variable.outermost] = contents
 
 
 def _is_vacant(value: Any) -> bool:

@@ -105,7 +105,7 @@ class _ExpandingPickler(ValuePickler):
         if kind is Run:
             self._sink.buffers.append(obj.chunks)
             return int, ()
-        package, is_immutable = _facts_of(kind)
+        package, is_immutable = facts_of(kind)
         if not is_immutable:
             if (earlier := self._written.get(id(obj))) is not None:
                 self._memoize_if_definition(obj)
@@ -133,7 +133,7 @@ class _SortingPickler(_ExpandingPickler):
 
 
 @lru_cache(maxsize=DEFINITIONS_MAX)
-def _facts_of(kind: Any) -> tuple[str, bool]:
+def facts_of(kind: Any) -> tuple[str, bool]:
     """The package of a class, and whether its instances are known to be immutable."""
     package = str(kind.__module__).partition(".")[0]
     if kind.__hash__ in (None, object.__hash__):

@@ -64,6 +64,25 @@ for rate in (1, 2, 3, 1):
     scope.clear()
 
 
+def test_calls_see_changes_inside_a_frame_a_large_array_and_a_list_of_references() -> None:
+    scope = script("""
+import numpy, pandas
+frame, table, blocks = pandas.DataFrame({"a": [0]}), numpy.zeros(100_000), [ftray.put(0)] * 1000
+def read(): return frame.a[0], table[1], ftray.get(blocks[1])
+task = ftray.remote(read)
+@ftray.remote(num_cpus=0)
+class Actor:
+    def get(self): return read()
+refs = []
+for number in range(3):
+    frame.loc[0, "a"] = table[1] = number
+    blocks[1] = ftray.put(number)
+    refs.append([task.remote(), Actor.remote().get.remote()])
+""")
+    assert [ftray.get(each) for each in scope.pop("refs")] == [[(number,) * 3] * 2 for number in range(3)]
+    scope.clear()
+
+
 def test_a_task_that_submits_tasks_sees_its_own_changes() -> None:
     @ftray.remote
     def sweep() -> list[int]:

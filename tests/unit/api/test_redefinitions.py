@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from ftray.api.calls.redefinitions import RESIZES_MAX, Watch
+from ftray.api.calls import contents
+from ftray.api.calls.contents import BUDGET_S, CHANGES_MAX, TIME_SHARE
+from ftray.api.calls.redefinitions import Watch
 from ftray.base.serialization.codec import dump_inband
 
 IMPORTS = "import argparse, collections, dataclasses, enum, functools, types, ftray, numpy as np\n"
 READS_X = "\ndef f(): return x"
+FRAME = "import pandas\nx = pandas.DataFrame({'a': range(99)})"
+MODEL = "from sklearn.linear_model import Ridge\nx = Ridge()"
+VARYING = "class C:\n def __getstate__(self): return np.random.random()"
 NOTICED = {
     "global": ("x = 1" + READS_X, "x = 2"),
     "equal value of another type": ("x = 1" + READS_X, "x = True"),
@@ -48,6 +54,18 @@ NOTICED = {
     "order of a large list": ("x = list(range(9999))" + READS_X, "x.reverse()"),
     "one item of a small array": ("x = np.zeros(2000)" + READS_X, "x[1] = 1"),
     "all of a large array": ("x = np.zeros((999, 999)).T" + READS_X, "x += 1"),
+    "one item of a large array": ("x = np.zeros((999, 999))" + READS_X, "x[1, 1] = 1"),
+    "one item of a large list": ("x = list(range(9999))" + READS_X, "x[1] = 0"),
+    "one item of a large dict": ("x = dict.fromkeys(range(9999))" + READS_X, "x[5000] = 1"),
+    "list in a large tuple": ("x = tuple([] for _ in range(9999))" + READS_X, "x[5000].append(1)"),
+    "last of many short lists": ("x = [[0] * 99 for _ in range(99)]" + READS_X, "x[98][98] = 1"),
+    "item of an array of objects": ("x = np.empty(1, object)\nx[0] = []" + READS_X, "x[0].append(1)"),
+    "bytearray": ("x = bytearray(99999)" + READS_X, "x[1] = 1"),
+    "column of a frame": (FRAME + READS_X, "x['b'] = 1"),
+    "cell of a frame": (FRAME + READS_X, "x.loc[5, 'a'] = 0"),
+    "frame in a dict": (FRAME + "\nx = {'train': x}" + READS_X, "del x['train']['a']"),
+    "parameter of a model": (MODEL + READS_X, "x.set_params(alpha=2)"),
+    "fit of a model": (MODEL + READS_X, "x.fit([[0], [1]], [0, 1])"),
 }
 IGNORED = {
     "item that is not named": ("x = {'a': 1, 'b': []}\ndef f(): return x['a']", "x['b'].append(1); x['c'] = 1"),
@@ -58,6 +76,9 @@ IGNORED = {
     "container that contains itself": ("x = []\nx.append(x)" + READS_X, "x[0] = x"),
     "not a number": ("x = np.array([np.nan])" + READS_X, ""),
     "pickling": ("class C: pass\nclass E(enum.Enum): A = 1\nx = C(), E.A" + READS_X, "dump_inband(f)"),
+    "pickling of a frame": (FRAME + READS_X, "dump_inband(f); x.describe()"),
+    "object that can no longer be pickled": (MODEL + READS_X, "import threading; x.lock = threading.Lock()"),
+    "object whose pickles vary": (VARYING + "\nx = [C()] * 999" + READS_X, ""),
 }
 
 
@@ -86,12 +107,77 @@ def test_a_list_that_keeps_growing_is_given_up_with_one_warning(caplog: pytest.L
     scope = script("x = list(range(1000))" + READS_X)
     watch = Watch(scope["f"])
     changes = 0
-    for number in range(3 * RESIZES_MAX):
+    for number in range(3 * CHANGES_MAX):
         scope["x"].append(number)
         if not watch.is_current():
             changes += 1
             watch = Watch(scope["f"], watch)
-    assert changes == RESIZES_MAX
-    assert ["uses x, a large list" in each for each in caplog.messages] == [True]
+    assert changes == CHANGES_MAX
+    assert ["uses x, a large value" in each for each in caplog.messages] == [True]
     scope["x"] = []
     assert not watch.is_current()
+
+
+def changes_seen(source: str, change: str) -> int:
+    scope = script(source + READS_X)
+    watch = Watch(scope["f"])
+    seen = 0
+    for scope["n"] in range(1, 2 * CHANGES_MAX + 1):
+        exec(change, scope)
+        if not watch.is_current():
+            seen += 1
+            watch = Watch(scope["f"], watch)
+    return seen
+
+
+def test_only_a_large_value_that_each_call_would_hash_and_send_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
+    assert changes_seen(FRAME, "x.loc[5, 'a'] = -n") == 2 * CHANGES_MAX
+    assert changes_seen("x = [np.zeros(99999), np.zeros(99999)]", "x[1] += 1") == 2 * CHANGES_MAX
+    assert not caplog.messages
+    assert changes_seen("x = np.zeros(99999)", "x[1] = n") == CHANGES_MAX
+    assert ["uses x, a large value" in each for each in caplog.messages] == [True]
+
+
+def test_a_change_of_contents_is_kept_beside_that_of_another_variable() -> None:
+    scope = script(FRAME + "\ny = 1\ndef f(): return x, y")
+    watch = Watch(scope["f"])
+    exec("y = 2; x['b'] = 1", scope)
+    assert not watch.is_current()
+    assert Watch(scope["f"], watch).is_current()
+    assert [each.name for each in watch.variables.values() if not each.is_current()] == ["x", "y"]
+
+
+def test_only_a_line_that_has_spent_its_budget_compares_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(now_s=0.0, comparisons=0)
+    runtime = SimpleNamespace(waits=0)
+    differs = contents._differs
+
+    def slowly(*args: Any) -> bool:
+        clock.now_s += BUDGET_S / 10
+        clock.comparisons += 1
+        return differs(*args)
+
+    def call() -> bool:
+        return watch.is_current()
+
+    def spend_and_change() -> None:
+        assert all(call() for _ in range(1000))
+        scope["x"].iloc[0, 0] += 1
+        assert call()
+
+    monkeypatch.setattr(contents, "_differs", slowly)
+    monkeypatch.setattr(contents, "system", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(contents, "process", SimpleNamespace(core=SimpleNamespace(runtime=runtime)))
+    scope = script(FRAME + READS_X)
+    watch = Watch(scope["f"])
+    spend_and_change()
+    assert clock.comparisons == 11
+    assert not watch.is_current(), "another line"
+    watch = Watch(scope["f"], watch)
+    spend_and_change()
+    runtime.waits += 1
+    assert not call(), "after a wait"
+    watch = Watch(scope["f"], watch)
+    spend_and_change()
+    clock.now_s += BUDGET_S / 10 / TIME_SHARE
+    assert not call(), "after a pause"

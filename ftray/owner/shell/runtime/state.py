@@ -119,6 +119,8 @@ class Runtime:
         """This process has replaced an owner that has exited or crashed."""
         self.is_leaving = False
         """This process exits, and what a successor would know of its objects no longer changes."""
+        self.waits = 0
+        """How often the program has called `get` or `wait`."""
         self.cluster_used = False
         """Set by each call of the API that reads or changes the cluster. A durable actor clears it before a method."""
         self.generation = 0
