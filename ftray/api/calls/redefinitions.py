@@ -21,7 +21,7 @@ from itertools import islice
 from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from ftray.api.calls.contents import CHANGES_MAX, Contents, may_change, warn_of_changes
 from ftray.base import system
@@ -374,7 +374,7 @@ class Watch:
 
 
 def _is_vacant(value: Any) -> bool:
-    return value is None or value is UNBOUND or (issubclass(type(value), dict) and not dict.__len__(value))
+    return value is None or value is UNBOUND or (issubclass(type(value), dict | WeakKeyDictionary) and not value)
 
 
 def keys_of(holder: Any) -> list[Any]:

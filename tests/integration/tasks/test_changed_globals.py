@@ -83,6 +83,20 @@ for number in range(3):
     scope.clear()
 
 
+def test_a_task_sees_a_replaced_handler_of_a_generic_function() -> None:
+    scope = script("""
+import functools
+@functools.singledispatch
+def price(item): pass
+task = ftray.remote(lambda item: price(item))
+found = []
+for number in range(3):
+    price.register(float, lambda item, number=number: number)
+    found.append(ftray.get(task.remote(1.0)))
+""")
+    assert scope["found"] == [0, 1, 2]
+
+
 def test_a_task_that_submits_tasks_sees_its_own_changes() -> None:
     @ftray.remote
     def sweep() -> list[int]:
