@@ -148,6 +148,52 @@ def test_a_resolved_link_counts(project):
     assert set(project.run().values.values()) == {"2"}
 
 
+STAGING = """
+    import subprocess, tempfile
+    from pathlib import Path
+    def staged(targets, use):
+        with tempfile.TemporaryDirectory() as folder:
+            found = []
+            for target in targets.split():
+                Path(folder, "link").symlink_to(Path(target).absolute())
+                found.append(use(f"{folder}/link"))
+                Path(folder, "link").unlink()
+            return found
+    subtask = ftray.remote(lambda path: Path(path).read_text())
+"""
+
+
+def test_an_input_counts_although_the_link_to_it_is_gone(project):
+    ways = {
+        "file": "staged('data/x', lambda link: Path(link).read_text())",
+        "second": "staged('other data/x', lambda link: Path(link).read_text())",
+        "folder": "staged('data', lambda link: Path(link, 'x').read_text())",
+        "listing": "staged('data', lambda link: sorted(os.listdir(link)))",
+        "program": "staged('data/x', lambda link: subprocess.check_output(['cat', link], text=True))",
+        "child": "staged('data', lambda link: ftray.get(subtask.remote(link + '/x')))",
+    }
+    project.write({"job.py": job_of(ways, STAGING), "data/x": "1", "other": ""})
+    project.run()
+    assert not project.run().ran
+    project.write({"data/x": "2", "data/y": ""})
+    assert project.run().ran == calls_of(ways)
+
+
+def test_a_file_that_a_package_has_kept_counts_for_the_calls_that_name_it(project):
+    job = """
+        import linecache
+        @ftray.remote(checkpoint=True)
+        def line(path): return stamped(linecache.getline(path, 1).strip())
+        start()
+        show(first=line.remote("x"), second=line.remote("x"), other=line.remote("y"))
+    """
+    project.write({"job.py": textwrap.dedent(job), "x": "1", "y": "1"})
+    project.run()
+    project.write({"x": "2"})
+    run = project.run()
+    assert (run.ran, run.values) == ({"first", "second"}, {"first": "2", "second": "2", "other": "1"})
+
+
 SHELL_EDITS = {  # The expression, the command that makes its files, and the one that changes its value.
     "type": ("list(os.walk('tree'))", "mkdir tree; touch tree/x", "rm tree/x; mkdir tree/x"),
     "proc": ("open('/proc/self/cwd/plain').read()", "echo 1 > plain", "echo 2 > plain"),

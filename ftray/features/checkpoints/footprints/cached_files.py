@@ -7,6 +7,7 @@ Role: shell. The kernel reports a read once, and cannot say where its content we
 | a setup hook, or an actor's constructor | all |
 | a module of the user, while it is imported | those whose code reaches that module |
 | a call that has also changed a *holder* (`holders.py`) | its function's, and those whose code names the holder |
+| any earlier call, since a package may have kept what it has read | those whose arguments name the file |
 
 A call that fills a cache usually reads an input of its own too. So if its arguments name a file, other calls of its
 function depend on that file only if theirs do. The first call is an exception, since its input may be everybody's
@@ -18,6 +19,7 @@ Rejected: charging all files of a worker to all its later calls (an edit of one 
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import PurePath
@@ -27,9 +29,11 @@ from msgspec.structs import replace
 
 from ftray.base import system
 from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders, How
-from ftray.features.checkpoints.footprints.records import File, Footprint, Kind, Union, joined
+from ftray.features.checkpoints.footprints.listener import PATH_BYTES_MAX, READ, Event
+from ftray.features.checkpoints.footprints.records import FILES_MAX, File, Footprint, Kind, Union, joined
 from ftray.features.checkpoints.footprints.task_files import TaskFiles
 from ftray.features.checkpoints.reach import Reached
+from ftray.owner.shell.runtime.current_directory import current_directory
 
 CACHED_MAX = 2_000
 """The most files of one cache, since the record of each later call has all of them."""
@@ -96,6 +100,8 @@ class CachedFiles:
     def __init__(self) -> None:
         self.holders = Holders()
         self._caches: dict[_Key, _Cache] = {}
+        self._reads: dict[str, Event] = {}
+        """The latest read of each file."""
         self.lock = system.RLock()
 
     def __bool__(self) -> bool:
@@ -109,6 +115,22 @@ class CachedFiles:
         if files and (footprint := files.inherited()) != Footprint():
             with self.lock:
                 self._cache(_Key("", module, function)).add(footprint)
+
+    def note_reads(self, files: TaskFiles) -> None:
+        if len(self._reads) > FILES_MAX:
+            self._reads = dict(list(self._reads.items())[FILES_MAX // 2 :])
+        for use in list(files.uses.values()):
+            if use.operations & READ:
+                self._reads[os.fsdecode(use.path)] = 0, True, READ, use.path, use.directory, use.before, b"", b""
+
+    def add_named_reads(self, call: Call) -> None:
+        """Gives a call the earlier reads of the files that its arguments name, and that it has not opened."""
+        if self._reads and (files := call.files) is not None:
+            for text in _texts_in(call.arguments):
+                spelled = str(text)
+                if len(spelled) < PATH_BYTES_MAX and (event := self._reads.get(_absolute(spelled))):
+                    if (use := files.uses.get(event[3])) is None or use.operations < READ:
+                        files.add(event)
 
     def on_import(self, module: str, files: TaskFiles) -> None:
         if module in sys.modules:
@@ -154,16 +176,23 @@ class CachedFiles:
                 yield _bounded(Footprint(tuple(file for name in names for file in list(cache.named[name]))))
 
 
-def _names_in(arguments: Sequence[Any]) -> set[bytes]:
-    """The last parts of the strings and paths among the arguments, and in their lists and dicts. What looks like a path
-    may also name a folder, which ends with a slash."""
+def _absolute(path: str) -> str:
+    return os.path.normpath(path if path.startswith("/") else f"{current_directory()}/{path}")
+
+
+def _texts_in(arguments: Sequence[Any]) -> list[str | PurePath]:
+    """The strings and paths among the arguments, and in their lists and dicts."""
     values = list(arguments)
     for argument in arguments:
         if type(argument) in (list, tuple, dict):
             values += argument.values() if type(argument) is dict else argument
+    return [value for value in values if type(value) is str or issubclass(type(value), PurePath)]
+
+
+def _names_in(arguments: Sequence[Any]) -> set[bytes]:
+    """The last parts of these. What looks like a path may also name a folder, which ends with a slash."""
     names: set[bytes] = set()
-    for value in values:
-        if type(value) is str or issubclass(type(value), PurePath):
-            _, slash, last = str(value)[-1024:].rstrip("/").encode(errors="replace").rpartition(b"/")
-            names.update((last, last + b"/") if slash or type(value) is not str else (last,))
+    for value in _texts_in(arguments):
+        _, slash, last = str(value)[-1024:].rstrip("/").encode(errors="replace").rpartition(b"/")
+        names.update((last, last + b"/") if slash or type(value) is not str else (last,))
     return names

@@ -61,12 +61,15 @@ ENTER = 8192
 """In the table of calls: the path becomes the current directory."""
 ON_SIGCHLD = 16384
 """In the table of calls: a handler for SIGCHLD is installed."""
+NEW_LINK = 32768
+"""In the table of calls: a symbolic link is created."""
 
 Stat = tuple[int, int, int, int]
 """A file's mode, inode, size and modification time."""
-Event = tuple[int, bool, int, bytes, bytes, Stat | None, bytes | int]
+Event = tuple[int, bool, int, bytes, bytes, Stat | None, bytes | int, bytes]
 """The thread; whether it is of the watched process itself; the operation; the absolute path; the current directory if
-the path was relative; the file before the call; and a detail: a link's target, a folder's names, or a descriptor."""
+the path was relative; the file before the call; a detail: a link's target, a folder's names, or a descriptor; and where
+the path leads, if it goes through a symbolic link."""
 Operand = tuple[int, int, int, int, bool]
 """An operation; the positions of its folder's descriptor, its path and its flags, or -1; whether it follows a link."""
 
@@ -177,6 +180,9 @@ class Recorder:
         """How folders were spelled, by device and inode. The kernel's path would not follow a changed link."""
         self._skips: dict[int, bool] = {}
         """By thread: whether the listing that is left out has begun."""
+        self._real_folders: dict[bytes, bytes] = {}
+        self._links_made = 0
+        """A path that is used again after a new link may lead elsewhere."""
 
     def close(self) -> None:
         self.memories.forget()
@@ -215,7 +221,8 @@ class Recorder:
         if operation == CONNECT:
             family = int.from_bytes(os.pread(memory, 2, arguments[1]), sys.byteorder)
             if self._skips.pop(thread, True) and family in (socket.AF_INET, socket.AF_INET6):
-                self._add((thread, CONNECT, arguments[0]), (thread, is_own, CONNECT, b"", b"", None, arguments[0]))
+                event = thread, is_own, CONNECT, b"", b"", None, arguments[0], b""
+                self._add((thread, CONNECT, arguments[0]), event)
             return
         path, end, _ = os.pread(memory, 256, arguments[path_at]).partition(b"\0")
         if not end:
@@ -256,6 +263,10 @@ class Recorder:
         if operation == ENTER:
             self._on_links(thread, is_own, path, directory)
             operation = EXISTS
+        elif operation == NEW_LINK:
+            self._links_made += 1
+            self._real_folders.clear()
+            operation = WRITE
         self._on_path(thread, is_own, operation, path, directory, follows)
 
     def _on_links(self, thread: int, is_own: bool, path: bytes, directory: bytes) -> None:
@@ -275,14 +286,19 @@ class Recorder:
         return os.readlink(link), b""
 
     def _on_path(self, thread: int, is_own: bool, operation: int, path: bytes, directory: bytes, follows: bool) -> None:
-        key = thread, operation << 1 | follows, path
+        key = thread, (self._links_made * NEW_LINK + operation) << 1 | follows, path
         if key in self._events or is_ignored(path, self._ignored):
             return
         detail = b""
+        folder, _, name = path.rpartition(b"/")
+        real = b"" if (real_folder := self._real_folder(folder)) == folder else real_folder + b"/" + name
         try:
-            found = os.stat(path, follow_symlinks=follows)
+            found = os.lstat(path)
+            if follows and stat.S_ISLNK(found.st_mode):
+                real = os.path.realpath(path)
+                found = os.stat(path)
         except OSError:
-            self._add(key, (thread, is_own, operation, path, directory, None, detail))
+            self._add(key, (thread, is_own, operation, path, directory, None, detail, real))
             return
         mode = found.st_mode
         if stat.S_ISREG(mode):
@@ -294,19 +310,32 @@ class Recorder:
         elif stat.S_ISLNK(mode) and operation & (EXISTS | STAT):
             operation, detail = LINK, os.readlink(path)
         before = mode, found.st_ino, found.st_size, found.st_mtime_ns
-        self._add(key, (thread, is_own, operation, path, directory, before, detail))
+        self._add(key, (thread, is_own, operation, path, directory, before, detail, real))
+
+    def _real_folder(self, folder: bytes) -> bytes:
+        if folder not in self._real_folders:
+            try:
+                descriptor = os.open(folder, os.O_PATH)
+            except OSError:
+                return folder
+            self._real_folders[folder] = os.readlink(b"/proc/self/fd/%d" % descriptor)
+            os.close(descriptor)
+        return self._real_folders[folder]
 
     def _on_listing(self, thread: int, is_own: bool, descriptor: int) -> None:
         if self._skips.get(thread):
             return
         path, directory = self._folder(thread, descriptor)
-        if (key := (thread, LIST << 1, path)) not in self._events and not is_ignored(path, self._ignored):
+        key = thread, (self._links_made * NEW_LINK + LIST) << 1, path
+        if key not in self._events and not is_ignored(path, self._ignored):
             with os.scandir(path) as entries:
                 names = [listed_name(entry) for entry, _ in zip(entries, range(NAMES_MAX + 1))]
             if len(names) > NAMES_MAX:
                 self._add_unseen(thread, b"it has listed a folder with too many entries")
             else:
-                self._add(key, (thread, is_own, LIST, path, directory, (stat.S_IFDIR, 0, 0, 0), b"\0".join(names)))
+                real = b"" if self._real_folder(path) == path else self._real_folder(path)
+                before = stat.S_IFDIR, 0, 0, 0
+                self._add(key, (thread, is_own, LIST, path, directory, before, b"\0".join(names), real))
 
     def _add(self, key: tuple[int, int, bytes | int], event: Event) -> None:
         if len(self._events) < EVENTS_MAX:
@@ -316,7 +345,7 @@ class Recorder:
             self._add_unseen(0, TOO_MANY_EVENTS)
 
     def _add_unseen(self, thread: int, why: bytes) -> None:
-        self._events[thread, 0, why] = thread, False, UNSEEN, b"", b"", None, why
+        self._events[thread, 0, why] = thread, False, UNSEEN, b"", b"", None, why, b""
         self._header[HAS_EVENTS] = 1
 
     def _hand_over(self) -> None:
@@ -325,6 +354,7 @@ class Recorder:
         os.pwrite(self._shared, content, EVENTS_AT)
         self._header[HAS_EVENTS] = 0
         self._events.clear()
+        self._real_folders.clear()
         self._skips = {thread: has_begun for thread, has_begun in self._skips.items() if not has_begun}
         self.memories.forget(but=self.watched)
         if len(self._folders) >= EVENTS_MAX:

@@ -11,6 +11,8 @@ in the page cache and the task's timeout is stopped.
 | read it | by its content. If somebody has changed it meanwhile, it matches nothing |
 | listed it | by its names, apart from those that the call has written |
 | only tested for it | by its type; and a file by its size and time, if the call could see them |
+
+A path counts as it was spelled. If it went through a link that may not last, the path to which it led counts too.
 """
 
 from __future__ import annotations
@@ -85,6 +87,7 @@ class TaskFiles:
         self._written_in: dict[bytes, set[bytes]] = {}
         """The names that the call or its subtasks have written, by folder."""
         self._listed: set[bytes] = set()
+        self._through_links: list[Event] = []
         self._budget = contents.Budget()
         self.unchecked = ""
         self.used_network = False
@@ -98,7 +101,7 @@ class TaskFiles:
         return bool(self._untaken or self.unchecked or self.used_network)
 
     def add(self, event: Event) -> None:
-        _, is_own, operation, path, directory, before, detail = event
+        _, is_own, operation, path, directory, before, detail, real = event
         if not path:
             if isinstance(detail, bytes) and operation == UNSEEN:
                 self.unchecked = detail.decode()
@@ -119,6 +122,15 @@ class TaskFiles:
         elif operation == LIST and isinstance(detail, bytes) and use.names is None:
             use.names = detail
         self._untaken[path] = use
+        if real:
+            self._through_links.append(event)
+
+    def add_targets(self, of_all_links: bool) -> None:
+        """Adds where the paths have led whose links are gone. A parent, or the call later on, may remove any link."""
+        events, self._through_links = self._through_links, []
+        for thread, is_own, operation, path, _, before, detail, real in events:
+            if of_all_links or state_of(path) != state_of(real):
+                self.add((thread, is_own, operation, real, b"", before, detail, b""))
 
     def add_related(self, footprint: Footprint) -> None:
         """Takes note of what subtasks have written, and of the files of the saved progress from which the call goes
@@ -129,7 +141,7 @@ class TaskFiles:
             self._note_written(path)
             if name in of_progress:
                 is_plain = not of_progress[name] and not name.startswith(b"/")
-                self.add((0, True, WRITE, path, self._roots.working_dir if is_plain else b"", None, b""))
+                self.add((0, True, WRITE, path, self._roots.working_dir if is_plain else b"", None, b"", b""))
 
     def _note_written(self, path: bytes) -> None:
         folder, _, name = path.rpartition(b"/")

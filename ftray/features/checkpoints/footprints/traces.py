@@ -213,6 +213,7 @@ class Tracer:
         """The task's own code has ended."""
         if self.events is not None and trace.files is not None:
             self.events.finish(trace.files)
+            trace.files.add_targets(has_traced_parent(trace.context))
 
     def end(self, trace: Trace) -> None:
         """A task has returned or raised."""
@@ -221,6 +222,8 @@ class Tracer:
             self._settle(trace)
             if trace.is_traced and (not trace.has_failed or has_traced_parent(trace.context)):
                 self._send(trace, has_ended=True)
+            if trace.files:
+                self._cached.note_reads(trace.files)
         finally:
             self.forget(trace)
 
@@ -232,8 +235,9 @@ class Tracer:
 
     def flush(self, trace: Trace) -> Footprint:
         """Sends and returns what a task has done since the last call, before it yields or saves its progress."""
-        if self.events is not None:
+        if self.events is not None and trace.files is not None:
             self.events.dispatch()
+            trace.files.add_targets(of_all_links=True)
         self._settle(trace)
         return self._send(trace, has_ended=False) if trace.is_traced else EMPTY
 
@@ -244,6 +248,7 @@ class Tracer:
 
     def _send(self, trace: Trace, has_ended: bool) -> Footprint:
         events = self.events
+        self._cached.add_named_reads(trace)
         is_notable = self._unchecked or (events is not None and (events.refusal or events.sockets))
         if not (trace.files or trace.unsent or trace.calls or self._cached or is_notable):
             return EMPTY

@@ -33,7 +33,7 @@ def task_with(*uses):
     for operation, name in uses:
         path = os.fsencode(os.path.abspath(name))
         state = contents.state_of(path)
-        files.add((1, True, operation, path, os.getcwdb(), state and state.stat, b""))
+        files.add((1, True, operation, path, os.getcwdb(), state and state.stat, b"", b""))
     return files
 
 
