@@ -5,6 +5,8 @@ Role: logic; the source of randomness is an argument.
 With `take`, the consumers are retried without a limit. Some items fail in their first block, and one may fail in all.
 A block reports its items as its last action, and the step's result is the items that were set aside. Each item must be
 finished or set aside. It may be finished again only after the end of the process that has finished it before.
+Beside a durable queue, each block first books its items with a durable actor, which must get each item once. That call
+shares an object, so a consumer that crashes has a successor.
 
 With `get`, the consumers have the default retries, and return their items. The step's result is all of these. It must
 have each item once, or be an error. With `collect`, they do the same in blocks of `take`.
@@ -25,7 +27,23 @@ if TYPE_CHECKING:
 FLAKY_EVERY = 7
 
 SOURCE = f"""\
+class Tally:
+    def __init__(self):
+        self.items = []
+
+    def add(self, items, box):
+        self.items += items
+        self.box = box
+
+    def repeated(self):
+        return [item for item in set(self.items) if self.items.count(item) > 1]
+
+
 def work_on(block, items, plan):
+    if block is not None and plan["durable"]:
+        if block.is_repeated and plan["aim_at"] in items:
+            time.sleep(0.6)  # Meanwhile the actor asks whether it may forget the first delivery.
+        ftray.get(plan["tally"].add.remote(items, [ftray.put(0)]))
     if plan["aim_at"] in items:
         if plan["aims_at_queue"]:
             plan["queue"].actor.__ftray_call__.remote(lambda _, step=plan["step"]: report(step))
@@ -77,7 +95,7 @@ def get_items(plan, depth):
     return items, bytes(plan["size"])
 
 
-def consumption(count, durable, max_attempts, home, consumers, depth, **plan):
+def consumption(count, max_attempts, home, consumers, depth, **plan):
     here = ftray.get_runtime_context().get_node_id()
     others = [n["NodeID"] for n in ftray.nodes() if n["Alive"] and n["Resources"].get("CPU") and n["NodeID"] != here]
     nodes = [here, *others]
@@ -85,12 +103,14 @@ def consumption(count, durable, max_attempts, home, consumers, depth, **plan):
     def on(node):
         return dict(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(nodes[node % len(nodes)], soft=True))
 
-    queue = plan["queue"] = Queue(0, on(home), durable=durable, max_attempts=max_attempts)
+    queue = plan["queue"] = Queue(0, on(home), durable=plan["durable"], max_attempts=max_attempts)
     try:
         queue.put_nowait_batch(range(count))
         if plan["method"] == "take":
+            plan["tally"] = plan["durable"] and ftray.remote(durable=True, **on(0))(Tally).remote()
             ftray.get([ftray.remote(max_retries=-1, **on(node))(take_items).remote(plan) for node in consumers])
-            return tuple(failed.item for failed in queue.failed_items())
+            repeated = ftray.get(plan["tally"].repeated.remote()) if plan["tally"] else []
+            return (*(failed.item for failed in queue.failed_items()), *repeated, *repeated)
         refs = [ftray.remote(**on(node))(get_items).remote(plan, depth) for node in consumers]
         ftray.wait(refs, num_returns=len(refs), fetch_local=False)
         time.sleep(0.05)  # A stored result may be lost here.
@@ -143,7 +163,7 @@ def check(step: s.Consumption, outcome: Outcome, runs: Sequence[Run], faults: Fa
         return
     result = outcome.history or ()
     if len(set(result)) < len(result):
-        yield Violation("value", step.id, f"the consumption has returned an item twice: {result}", "twice")
+        yield Violation("value", step.id, f"the consumption has returned or booked an item twice: {result}", "twice")
     done = {run.sequence for run in finished}
     if lost := sorted(set(range(step.count)) - done - set(result)):
         yield Violation("value", step.id, f"the consumers have lost the items {lost} with `{step.method}`", "lost")

@@ -143,14 +143,15 @@ class Block[T]:
         """An item whose block has strayed is finished, since a further delivery would only add further effects."""
         assert self._number is not None
         finish_id = b""
+        may_repeat = True  # Also if `finish` raises, since it has then given the item back.
         try:
             if error is None:
                 finish_id = self._source.finish(self._number)
+                may_repeat = self.is_repeated
             else:
                 self._source.release(self._number, _reason(error))
         finally:
             if self._attempt is not None:
-                may_repeat = self.is_repeated or error is not None
                 self._source.core.repetitions.end_block(self._attempt, self._outer, may_repeat, finish_id)
         if strayed is not None:
             raise strayed

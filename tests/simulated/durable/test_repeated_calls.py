@@ -8,6 +8,7 @@ import time
 from collections import namedtuple
 from dataclasses import dataclass
 from functools import partial
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from ftray.base import system
 from ftray.driver import job_outcome, joining
 from ftray.exceptions import ActorDiedError, RepeatedCallError
 from ftray.features.core import get_core
+from ftray.owner.state import OwnerState
 from ftray.util.multiprocessing import Pool
 from ftray.util.queue import Queue
 
@@ -437,6 +439,30 @@ def test_the_block_of_an_item_repeats_the_calls_of_its_earlier_delivery(cluster,
     with pytest.raises(RepeatedCallError, match="the block of an item"):
         get(in_a_task(lambda: asyncio.run(stray())))
     assert not queue.unfinished()
+
+
+@pytest.mark.parametrize("crashes", [False, True], ids=["its owner refuses its end", "it has a successor"])
+@simulated()
+def test_the_calls_of_an_unfinished_block_are_remembered_until_a_late_delivery(cluster, crashes):
+    def consume(crashes):
+        with queue.take() as item:
+            get(till.add.remote(item))
+            if crashes:
+                get(shelf.set_note.remote([ftray.put(0)]))
+                die()
+
+    def refuse_ends(state, task_id, attempt, use):
+        return None if use == "finish" else on_uses_get(state, task_id, attempt, use)
+
+    till, shelf = Till.remote(), Till.remote()
+    queue = Queue()
+    queue.put("a")
+    on_uses_get = OwnerState.on_uses_get
+    with patch.object(OwnerState, "on_uses_get", refuse_ends):
+        ftray.wait([in_a_task(consume, crashes, max_retries=0)])
+    time.sleep(5)
+    get(in_a_task(consume, False))
+    assert get(till.read.remote()) == ["a"]
 
 
 @simulated()

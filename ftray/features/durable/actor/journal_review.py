@@ -109,7 +109,7 @@ class JournalReview:
         elif (channel := peers.link_to(owner_id, endpoint)) is None:
             on_answer(None)
         else:
-            peers.ask(channel, MayRunAgain(level_ids), on_answer)
+            peers.ask(channel, MayRunAgain(level_ids, are_items=kind is Kind.ITEM), on_answer)
 
     def _on_finished(self, level_ids: Iterable[bytes]) -> None:
         self._journaling.finished = {*(self._journaling.finished or ()), *level_ids}

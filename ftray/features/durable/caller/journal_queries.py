@@ -26,6 +26,8 @@ class MayRunAgain(PeerQuery):
     level_ids: list[bytes]
     is_for_actor: bool = False
     """The owner is a durable actor, so the successor of one of its processes must not answer."""
+    are_items: bool = False
+    """The owner is a consumer, whose successor does not know which of its blocks were open."""
 
 
 class Unmatched(PeerQuery):

@@ -264,10 +264,14 @@ class Repetitions(Feature):
         with self._runtime.lock:
             if may_repeat:
                 self.note_repeated(item_id)
-            if finish_id in self._runtime.state.tasks.by_id:
-                self._on_end[finish_id] = [partial(self._taken.discard, item_id)]
+            if (finish := self._runtime.state.tasks.by_id.get(finish_id)) is not None:
+                self._on_end[finish_id] = [partial(self._on_finish_ended, finish, item_id)]
             else:
                 self._taken.discard(item_id)
+
+    def _on_finish_ended(self, finish: TaskRecord, item_id: bytes) -> None:
+        if not finish.cancelled:
+            self._taken.discard(item_id)
 
     # --- the end of an attempt ----------------------------------------------------------------------------------------
 
@@ -294,7 +298,8 @@ class Repetitions(Feature):
             self._repeated.popitem(last=False)
 
     def _on_may_run_again(self, peer: PeerHello, query: MayRunAgain, reply: Reply) -> None:
-        answer = bytes(map(self._may_run_again, query.level_ids))
+        is_unknown = query.are_items and self._runtime.is_successor
+        answer = bytes(is_unknown or self._may_run_again(level_id) for level_id in query.level_ids)
         if self._when_committed is not None:
             self._when_committed(partial(reply, answer))
         else:
