@@ -94,7 +94,7 @@ class DeviceHandover:
     def admit(self, lease_id: int, worker: Client, owners: Container[bytes], retry: Callable[[], None]) -> bool:
         """Whether the lease may start on this worker. If not, the worker returns to the pool, and `retry` is called
         later. `owners` cannot exit before the lease's work is done, so it does not wait for them."""
-        parts = self._scheduler.device_parts(lease_id)
+        parts = self._scheduler.accelerators.parts(lease_id)
         if not parts or not self._reactor.config.wait_for_devices:
             return True
         new = Holder(worker.pid, worker.worker_id, lease_id, parts)

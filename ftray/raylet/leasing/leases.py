@@ -404,7 +404,7 @@ class Leases:
         return Use(lease.job_id, name, False, lease.environment, lease.num_cpus, has_devices)
 
     def _devices_key(self, lease_id: int) -> str:
-        """The part of a lease's pool key for its accelerators other than GPUs."""
+        """The part of a lease's pool key for its accelerators, on a node that has others than GPUs."""
         held = self.scheduler.accelerators.of(lease_id) if self._info.accelerators else None
         return f" with {sorted(held.items())}" if held else ""
 

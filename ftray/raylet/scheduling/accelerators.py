@@ -1,7 +1,8 @@
-"""Assigns numbered accelerators other than GPUs to leases: TPUs, AWS Neuron cores, Gaudi and others.
+"""Assigns numbered accelerators to leases: GPUs, TPUs, AWS Neuron cores, Gaudi and others.
 
-Role: pure. They are custom resources with Ray's names. The scheduler decides by their amounts alone; this module then
-chooses the devices by the rules of `devices.py`, in a placement group from those that its bundles hold.
+Role: pure. All but GPUs are custom resources with Ray's names. The scheduler decides by their amounts alone, and for
+the node's GPUs also by whether suitable devices are free (`NodeResources`). This module then chooses the devices by the
+rules of `devices.py`, in a placement group from those that its bundles hold.
 
 Rule: whole requests never share a device with each other. If fractions leave enough in total but on no one device, a
 request shares the emptiest ones.
@@ -10,12 +11,13 @@ request shares the emptiest ones.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from ftray.base.ids import group_resource, plain_resource
 from ftray.base.wire.placement import DEVICE_VARIABLES
 from ftray.raylet.scheduling.devices import ONE, Devices, Share, listed, numbers
+from ftray.raylet.scheduling.resources import GPU
 
 DEVICES_MAX: Final = 4_096
 """A larger amount is not a number of devices, and stays a plain resource."""
@@ -27,25 +29,29 @@ Assigned = dict[str, tuple[int, ...]]
 
 
 class Accelerators:
-    """The accelerators of one node. `total` has its resources, in units."""
+    """The accelerators of one node. `total` has its resources, in units, and `gpus` is the pool of its GPUs."""
 
-    __slots__ = ("_bundles", "_pools", "_shares", "kinds")
+    __slots__ = ("_bundles", "_pools", "_shares")
 
-    def __init__(self, total: Mapping[str, int]) -> None:
-        self.kinds = tuple(kind for kind in DEVICE_VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE)
-        self._pools = {kind: Devices.counted(total[kind]) for kind in self.kinds}
+    def __init__(self, total: Mapping[str, int], gpus: Devices) -> None:
+        kinds = [kind for kind in DEVICE_VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE]
+        self._pools = {GPU: gpus} | {kind: Devices.counted(total[kind]) for kind in kinds}
         """The pools of devices, by the name of the resource: the node's, or that for any bundle of a group."""
         self._bundles: dict[str, tuple[int, ...]] = {}
         """The devices of each bundle, by the name of its resource."""
         self._shares: dict[int, dict[str, Share]] = {}
         """The devices that are in use, by lease and then by pool."""
 
-    def take(self, lease_id: int, request: Mapping[str, int]) -> None:
-        preferred = [(plain_resource(name), self._bundles[name]) for name in request if name in self._bundles]
+    def take(self, lease_id: int, request: Mapping[str, int], occupied_gpus: Callable[[], Collection[int]]) -> None:
         for name, units in request.items():
-            if (pool := self._pools.get(name)) is not None:
-                own = [number for kind, each in preferred if kind == plain_resource(name) for number in each]
-                self._shares.setdefault(lease_id, {})[name] = pool.take(units, own)
+            if (pool := self._pools.get(name)) is None:
+                continue
+            if name == GPU:
+                share = pool.take_avoiding(units, occupied_gpus())
+            else:
+                bundles = [x for x in request if x in self._bundles and plain_resource(x) == plain_resource(name)]
+                share = pool.take(units, [number for bundle in bundles for number in self._bundles[bundle]])
+            self._shares.setdefault(lease_id, {})[name] = share
 
     def give_back(self, lease_id: int) -> None:
         for name, share in self._shares.pop(lease_id, {}).items():
@@ -54,6 +60,9 @@ class Accelerators:
 
     def of(self, lease_id: int) -> Assigned:
         return {plain_resource(name): numbers(share) for name, share in self._shares.get(lease_id, {}).items()}
+
+    def gpus_of(self, lease_id: int) -> tuple[int, ...]:
+        return self.of(lease_id).get(GPU, ())
 
     def parts(self, lease_id: int) -> dict[tuple[str, int], int]:
         """The units of a lease, by the kind and number of each device."""
@@ -70,7 +79,7 @@ class Accelerators:
                 del self._pools[shared]
             left = Devices(dict(share))
             bundles = [name for name in offered if name != shared and plain_resource(name) == kind]
-            for name in sorted(bundles, key=lambda name: (-offered[name], name)):
+            for name in sorted(bundles, key=lambda name: (-offered[name], len(name), name)):  # then by index
                 if sign > 0:
                     self._bundles[name] = numbers(left.take(offered[name]))
                 else:

@@ -33,7 +33,7 @@ from msgspec import Struct
 from ftray.base.ids import BUNDLE, bundle_resources, group_resource
 from ftray.gcs.state.commands import BundlesCommitted, BundlesPrepared, BundlesRefused, BundlesReturned
 from ftray.raylet.scheduling.leases import LeaseScheduler
-from ftray.raylet.scheduling.resources import GPU, ResourceSet
+from ftray.raylet.scheduling.resources import ResourceSet
 
 PREPARE_WAIT_MS = 5_000.0
 
@@ -170,7 +170,6 @@ class NodeBundles:
             named = (bundle_resources(group_id, index, each) for index, each in reservation.bundles.items())
             reservation.offered = _sum(named).units
             self._scheduler.change_total(reservation.offered, 1)
-            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation), 1)
             self._scheduler.accelerators.open_group(group_id, reservation.lease_id, reservation.offered, 1)
         return [BundlesCommitted(*token, self._node_id)]
 
@@ -280,7 +279,6 @@ class NodeBundles:
         lease_id = self._scheduler.cancel_dedicated(reservation.token)
         if lease_id is not None:
             if reservation.offered:
-                self._scheduler.open_group(reservation.token.group_id, lease_id, _gpus(reservation), -1)
                 self._scheduler.accelerators.open_group(reservation.token.group_id, lease_id, reservation.offered, -1)
             self._scheduler.end_lease(lease_id)
         self._forget(reservation)
@@ -315,12 +313,6 @@ def _in_certain_bundles(reservation: Reservation) -> set[str]:
         for index, resources in reservation.bundles.items()
         for name in (*resources, BUNDLE)
     }
-
-
-def _gpus(reservation: Reservation) -> dict[str, int]:
-    """The GPU units that each bundle offers."""
-    names = (group_resource(GPU, reservation.token.group_id, index) for index in sorted(reservation.bundles))
-    return {name: reservation.offered[name] for name in names if name in reservation.offered}
 
 
 def _sum(bundles: Iterable[Mapping[str, float]]) -> ResourceSet:

@@ -25,11 +25,10 @@ import msgspec
 from ftray.base.config import Config
 from ftray.base.wire.placement import AWAITS_ANYTHING, Awaited
 from ftray.raylet.scheduling.accelerators import Accelerators
-from ftray.raylet.scheduling.devices import Devices, numbers
 from ftray.raylet.scheduling.policy import NodePolicy
 from ftray.raylet.scheduling.reclaims import Reclaim
 from ftray.raylet.scheduling.records import Client, Dedicated, DemandClass, Lease, Shape, Turns
-from ftray.raylet.scheduling.resources import CPU, GPU, NodeResources, ResourceSet
+from ftray.raylet.scheduling.resources import CPU, NodeResources, ResourceSet
 
 
 class DemandError(ValueError):
@@ -108,7 +107,7 @@ class LeaseScheduler:
     """The leases of one node. All methods are synchronous and cheap; times are milliseconds of any steady clock."""
 
     __slots__ = (
-        "_bundle_gpus", "_clients", "_dedicated", "_policy", "_group_gpus", "_leases", "_next_lease_id", "_node",
+        "_clients", "_dedicated", "_policy", "_leases", "_next_lease_id", "_node",
         "_reports", "_revoked", "_shapes", "_turns", "accelerators", "cpus", "heap", "blocked_limit", "occupied_gpus",
     )  # fmt: skip
 
@@ -116,14 +115,9 @@ class LeaseScheduler:
         """`total` has the node's resources. Lease ids start after `base`. `config` gives the settings, which change
         when the node joins a cluster. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
-        self.accelerators = Accelerators(ResourceSet.of(total).units)
-        """The node's devices other than GPUs."""
+        self.accelerators = Accelerators(ResourceSet.of(total).units, self._node.gpus)
         self.occupied_gpus: Callable[[], Collection[int]] = tuple
         """The GPUs on which a process stays although its lease has ended."""
-        self._group_gpus: dict[bytes, Devices] = {}
-        """The GPUs that the bundles of each placement group hold here."""
-        self._bundle_gpus: dict[str, tuple[int, ...]] = {}
-        """The GPUs of each bundle, by the bundle's GPU resource name."""
         self._clients: dict[bytes, Client] = {}
         self._leases: dict[int, Lease] = {}
         self._revoked: dict[int, DemandClass] = {}
@@ -302,10 +296,7 @@ class LeaseScheduler:
                 self._apply_level(revoked_from)
             return
         self._node.release(lease.held)
-        if lease.share:
-            self._devices_of(lease).give_back(lease.share)
-        if self.accelerators.kinds:
-            self.accelerators.give_back(lease_id)
+        self.accelerators.give_back(lease_id)
         dedicated = lease.dedicated
         demand = lease.demand
         if demand is None:
@@ -338,7 +329,7 @@ class LeaseScheduler:
         new = self._intern(self._request(lease_id, resources), old.job_id, old.priority)
         had = old.request.units
         has = new.request.units
-        if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or lease.share:
+        if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or self.accelerators.gpus_of(lease_id):
             raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
         self._node.release(lease.held)
         self._policy.holders.remove(lease, lease.held)
@@ -399,30 +390,6 @@ class LeaseScheduler:
             if dedicated.shape in changed:
                 dedicated.reported = False
                 self._refresh_dedicated(dedicated)
-
-    def open_group(self, group_id: bytes, lease_id: int, bundles: Mapping[str, int], sign: int) -> None:
-        """Offers this lease's GPUs to the leases in the group's bundles, or withdraws them (`sign` -1). `bundles` has
-        each bundle's GPU resource name and units.
-        """
-        lease = self._leases.get(lease_id)
-        if lease is not None and lease.share:
-            devices = self._group_gpus.setdefault(group_id, Devices({}))
-            devices.add(lease.share, sign)
-            if not devices:
-                del self._group_gpus[group_id]
-            left = Devices(dict(lease.share))
-            for name in sorted(bundles, key=lambda name: -bundles[name]):
-                if sign > 0:
-                    self._bundle_gpus[name] = numbers(left.take(bundles[name]))
-                else:
-                    self._bundle_gpus.pop(name, None)
-
-    def device_parts(self, lease_id: int) -> dict[tuple[str, int], int]:
-        """The units that a lease has of GPUs and other accelerators, by the kind and number of each device."""
-        lease = self._leases.get(lease_id)
-        if lease is None or not (lease.share or self.accelerators.kinds):
-            return {}
-        return {(GPU, number): units for number, units in lease.share} | self.accelerators.parts(lease_id)
 
     def held(self, client: bytes, class_id: int) -> int:
         """How many leases of a class a client has, including revoked ones."""
@@ -522,7 +489,7 @@ class LeaseScheduler:
                     lease.shape.amounts,
                     lease.blocked,
                     lease.recalled,
-                    numbers(lease.share),
+                    self.accelerators.gpus_of(lease.lease_id),
                 )
             )
         return rows
@@ -544,14 +511,13 @@ class LeaseScheduler:
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
         self._refresh(demand)
-        gpus = numbers(lease.share) if lease.share else ()
         return Grant(
             client.client_id,
             demand.class_id,
             lease.lease_id,
             demand.job_id,
             shape.amounts,
-            gpus,
+            self.accelerators.gpus_of(lease.lease_id),
             shape.heap_bytes,
             backfill_ms,
         )
@@ -562,26 +528,13 @@ class LeaseScheduler:
         self._policy.on_granted(lease)
         dedicated.lease_id = lease.lease_id
         self._refresh_dedicated(dedicated)
-        return DedicatedGrant(dedicated.token, lease.lease_id, shape.amounts, numbers(lease.share))
+        return DedicatedGrant(dedicated.token, lease.lease_id, shape.amounts, self.accelerators.gpus_of(lease.lease_id))
 
     def _lease(self, shape: Shape, demand: DemandClass | None = None, dedicated: Dedicated | None = None) -> Lease:
         lease = self._leases[self._next_lease_id] = Lease(self._next_lease_id, shape, demand, dedicated)
         self._next_lease_id += 1
-        if GPU in shape.request.units:
-            lease.share = self._node.gpus.take_avoiding(shape.request.units[GPU], self.occupied_gpus())
-        elif shape.group_gpus is not None:
-            own = [number for name in shape.names for number in self._bundle_gpus.get(name, ())]
-            lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)
-        if self.accelerators.kinds:
-            self.accelerators.take(lease.lease_id, shape.request.units)
+        self.accelerators.take(lease.lease_id, shape.request.units, self.occupied_gpus)
         return lease
-
-    def _devices_of(self, lease: Lease) -> Devices:
-        """The device pool that a lease's GPUs come from."""
-        group = lease.shape.group_gpus
-        if group is None or GPU in lease.shape.request.units:
-            return self._node.gpus
-        return self._group_gpus.get(group[0]) or Devices({})  # a removed bundle has taken them back
 
     # --- waiters ----------------------------------------------------------------------------------------------------
 

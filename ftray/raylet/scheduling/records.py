@@ -18,21 +18,11 @@ from typing import Final
 
 import msgspec
 
-from ftray.base.ids import group_of_resource, group_resource
-from ftray.raylet.scheduling.devices import Share
-from ftray.raylet.scheduling.resources import CPU, GPU, ResourceSet
+from ftray.base.ids import group_resource
+from ftray.raylet.scheduling.resources import CPU, ResourceSet
 
 _LONG_AGO_MS: Final = float("-inf")
 _CPU_OF_GROUP: Final = group_resource(CPU, b"")
-_GPU_OF_GROUP: Final = group_resource(GPU, b"")
-
-
-def _gpus_of_group(request: ResourceSet) -> tuple[bytes, int] | None:
-    for name, units in request.items():
-        if name.startswith(_GPU_OF_GROUP):
-            group_id = group_of_resource(name)
-            return (group_id, units) if group_id is not None else None
-    return None
 
 
 def _is_cpu(name: str) -> bool:
@@ -135,8 +125,6 @@ class Lease(msgspec.Struct, eq=False):
     """This lease has been recalled; it is not recalled twice."""
     is_awaited: bool = False
     """Whether the owner has been told to return the lease as soon as it is idle."""
-    share: Share = ()
-    """The lease's GPUs."""
     since_ms: float = 0.0
     heap_bytes: int = 0
     """The memory that the lease is expected to need, if that matters."""
@@ -157,7 +145,7 @@ class Shape:
     """One resource request and its waiters."""
 
     __slots__ = (
-        "request", "amounts", "cpu", "rest", "names", "feasible", "dedicated", "waiting", "group_gpus", "job_id",
+        "request", "amounts", "cpu", "rest", "names", "feasible", "dedicated", "waiting", "job_id",
         "priority", "heap_bytes", "refused_before", "since_ms", "rests_until_ms", "blocked_needed",
         "_heap", "_stale", "__weakref__",
     )  # fmt: skip
@@ -185,8 +173,6 @@ class Shape:
         self.rest = ResourceSet({name: units for name, units in request.items() if not _is_cpu(name)})
         """The part that a blocked worker keeps: its data still occupies memory and GPUs."""
         self.names = tuple(request.units)
-        self.group_gpus = _gpus_of_group(request)
-        """The placement group and units of its GPU request; None unless it requests a group's GPUs."""
         self.feasible = feasible
         self.dedicated: dict[Hashable, Dedicated] = {}
         """Waiting allocations for actors, oldest first."""

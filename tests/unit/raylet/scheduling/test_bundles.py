@@ -167,7 +167,7 @@ def test_leases_in_bundles_have_the_gpus_of_their_group() -> None:
     for lease_id in inside:
         node.scheduler.end_lease(lease_id)
     node.settle()
-    assert not node.scheduler._group_gpus and node.lease(4, GPU=1.0)
+    assert list(node.scheduler.accelerators._pools) == ["GPU"] and node.lease(4, GPU=1.0)
 
 
 def test_a_blocked_lease_lends_the_cpu_of_its_bundle(node: Node) -> None:
