@@ -104,8 +104,8 @@ class GetUtilization(NodeQuery["answers.Utilization"]):
 
     what = "utilization"
     window_s: float
-    stride: int = 0
-    """If positive, the samples are packed, and only one in so many is sent."""
+    stride: int = 1
+    """Only one in so many samples is sent."""
 
 
 class GetAutoscalerStatus(NodeQuery[dict[str, Any]]):

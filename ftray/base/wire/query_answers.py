@@ -90,10 +90,9 @@ class Metrics(TypedDict):
     utilization: Row
 
 
-class Utilization(TypedDict, total=False):
-    samples: list[Row]
+class Utilization(TypedDict):
     packed: str
-    """In place of `samples`: Base64 of `metrics.PACKED` values."""
+    """Base64 of `metrics.PACKED` values."""
 
 
 class Processes(TypedDict):

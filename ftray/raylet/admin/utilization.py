@@ -113,14 +113,11 @@ class Utilization:
 
     def on_query(self, query: Query[GetUtilization]) -> None:
         window_s = query.arguments.window_s
-        stride = query.arguments.stride
+        stride = max(1, query.arguments.stride)
         now = self.current()
         samples = [each for each in self._samples if PACKED.unpack(each)[0] > now.time_s - window_s]
         samples.append(PACKED.pack(*now))
-        if stride > 0:
-            query.reply({"packed": base64.b64encode(b"".join(samples[::-stride][::-1])).decode()})
-        else:
-            query.reply({"samples": [Sample(*PACKED.unpack(each)).row() for each in samples]})
+        query.reply({"packed": base64.b64encode(b"".join(samples[::-stride][::-1])).decode()})
 
     def _sample(self, counters: Counters) -> Sample:
         elapsed_s = system.monotonic() - self._sampled_s

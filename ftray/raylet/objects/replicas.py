@@ -73,11 +73,6 @@ class Replicas:
         self._plan_soon = Debounced(reactor, self._plan).schedule
         self._ticks = Periodic(reactor, self._on_tick, lambda: logic.has_timers)
 
-    @property
-    def count(self) -> int:
-        """The number of objects whose copies this node maintains."""
-        return len(self._logic.sets)
-
     # --- local owners ------------------------------------------------------------------------------------------------
 
     def on_count(self, client: Client, message: CountNodes) -> None:

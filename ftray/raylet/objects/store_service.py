@@ -496,10 +496,6 @@ class StoreService:
         self._catch_up()
         return list(self.table.primaries())
 
-    @property
-    def loans(self) -> int:
-        return len(self._loans)
-
     def has(self, object_id: bytes) -> bool:
         """Whether the complete object is here."""
         if object_id in self.table:

@@ -154,12 +154,6 @@ class ClusterView:
         self._misses = 0.0
         self._turns = 0
 
-    def __contains__(self, node_id: object) -> bool:
-        return node_id in self._nodes
-
-    def __len__(self) -> int:
-        return len(self._nodes)
-
     @property
     def watched_count(self) -> int:
         return len(self._watched)
@@ -248,14 +242,11 @@ class ClusterView:
     def age(self, elapsed_ms: float) -> None:
         self._misses = max(0.0, self._misses - elapsed_ms / MISS_MS)
 
-    def silence(self, node_id: bytes) -> bool:
-        """Marks a node as silent. Returns whether that is a change."""
-        node = self._nodes.get(node_id)
-        if node is None or node.silent:
-            return False
-        node.silent = True
-        self._feasible.clear()
-        return True
+    def silence(self, node_id: bytes) -> None:
+        """Marks a node as silent until it reports again."""
+        if (node := self._nodes.get(node_id)) is not None:
+            node.silent = True
+            self._feasible.clear()
 
     def leave(self, node_id: bytes) -> None:
         """Marks a node as draining."""

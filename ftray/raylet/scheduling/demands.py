@@ -118,9 +118,6 @@ class Demands:
         """Whether any client waits for a lease."""
         return bool(self._unmet)
 
-    def __bool__(self) -> bool:
-        return bool(self._demands)
-
     def declare(
         self,
         key: Key,

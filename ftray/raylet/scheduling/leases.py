@@ -141,11 +141,6 @@ class LeaseScheduler:
         return self._node.available
 
     @property
-    def next_lease_id(self) -> int:
-        """Lease ids are consecutive."""
-        return self._next_lease_id
-
-    @property
     def waiting(self) -> bool:
         """Whether feasible demand waits: `dispatch` and `reclaims` should then be called again within 50 ms."""
         return bool(self._policy.waiting or self._policy.parked)

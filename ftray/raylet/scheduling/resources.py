@@ -215,11 +215,9 @@ class NodeResources:
                 return False
         return GPU not in request.units or self.gpus.fits(request.units[GPU])
 
-    def feasible(self, request: ResourceSet, excluding: Mapping[str, int] | None = None) -> bool:
-        """Whether the request could ever be allocated, with nothing else held but the units of `excluding`."""
-        total = self._total
-        taken = excluding or {}
-        return all(total.get(name, 0) - taken.get(name, 0) >= units for name, units in request.units.items())
+    def feasible(self, request: ResourceSet) -> bool:
+        """Whether the request could be allocated if nothing else were held."""
+        return all(self._total.get(name, 0) >= units for name, units in request.units.items())
 
     def fits_beside(self, request: ResourceSet, reserved: ResourceSet) -> bool:
         """Whether the request could be allocated now and leave enough of the same resources for `reserved`."""

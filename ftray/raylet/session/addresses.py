@@ -96,7 +96,7 @@ def describe_local_clusters(root: str) -> str:
 
 def started_by_cli(session: Mapping[str, Any]) -> bool:
     """Whether `ftray start` created the session: it listens on TCP, or has joined one that does."""
-    if session.get("embedded") or session.get("private"):
+    if session.get("private"):
         return False
     return any(str(endpoint).startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
 

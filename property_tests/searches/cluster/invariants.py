@@ -112,7 +112,7 @@ class UnusedLeases:
     def __call__(self, cluster: ScenarioCluster) -> Iterator[str]:
         for host in cluster.hosts:
             if (node := host.running) is not None:
-                next_id = node.raylet.leases.scheduler.next_lease_id
+                next_id = node.raylet.leases.scheduler._next_lease_id
                 if (count := next_id - self._first.setdefault(node.raylet, next_id)) > UNUSED_LEASES_MAX:
                     yield f"leases are granted in a loop: {count} on {host.name} while no call has started"
 
@@ -244,7 +244,7 @@ def _kept_by(raylet: Raylet, features: NodeFeatures, left_groups: set[bytes]) ->
         yield f"demand for leases ({wanted[0]})"
     if (replica := features.state_replica) is not None and (replica.room.used_bytes or replica.copies):
         yield f"copies of actor state ({len(replica.copies)}, {replica.room.used_bytes} bytes)"
-    if copy_sets := raylet.replicas.count:
+    if copy_sets := len(raylet.replicas._logic.sets):
         yield f"sets of copies ({copy_sets})"
     succession = features.succession.logic
     owners = [x for table in (succession.records.own, *succession.replica.by_node.values()) for x in table.values()]
@@ -254,7 +254,7 @@ def _kept_by(raylet: Raylet, features: NodeFeatures, left_groups: set[bytes]) ->
         yield "owners that wait for a successor"
     if succession.borrower_polls.polls:
         yield "borrower polls that have not ended"
-    if raylet.store.loans:
-        yield f"loans of the store's space ({raylet.store.loans})"
+    if raylet.store._loans:
+        yield f"loans of the store's space ({len(raylet.store._loans)})"
     if objects := list(raylet.store.table.rows()):
         yield f"objects ({len(objects)}, among them {objects[0]})"

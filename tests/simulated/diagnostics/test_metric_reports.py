@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import signal
 import time
 
@@ -10,7 +11,7 @@ from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
 from ftray.base import system
-from ftray.base.wire.metrics import SAMPLE_INTERVAL_S
+from ftray.base.wire.metrics import PACKED, SAMPLE_INTERVAL_S, Sample
 from ftray.owner.shell.runtime.metrics import PERIOD_MS
 from ftray.util.metrics import Counter
 
@@ -81,6 +82,10 @@ def test_utilization_is_sampled_periodically(cluster):
     actor = Counting.remote()
     ftray.get(actor.count.remote())
     time.sleep(SAMPLE_INTERVAL_S)
-    samples = cluster.query(host, "utilization", window_s=3_600)["samples"]
-    assert [each["resources_used"]["CPU"] for each in samples] == [0, 1, 1]
-    assert len(cluster.query(host, "utilization", window_s=0)["samples"]) == 1
+
+    def samples(window_s):
+        packed = base64.b64decode(cluster.query(host, "utilization", window_s=window_s)["packed"])
+        return [Sample(*each).row() for each in PACKED.iter_unpack(packed)]
+
+    assert [each["resources_used"]["CPU"] for each in samples(3_600)] == [0, 1, 1]
+    assert len(samples(0)) == 1

@@ -330,7 +330,7 @@ def test_stop_waits_as_long_as_a_node_may_drain(monkeypatch: pytest.MonkeyPatch)
 def test_which_sessions_stop_is_about() -> None:
     assert started_by_cli({"gcs_endpoints": ["unix:/x", "tcp:127.0.0.1:6380"]})
     assert not started_by_cli({"gcs_endpoints": ["unix:/x"]})
-    assert not started_by_cli({"gcs_endpoints": ["tcp:h:1"], "embedded": True})
+    assert not started_by_cli({"gcs_endpoints": ["tcp:h:1"], "private": True})
 
 
 STATUS = {

@@ -72,7 +72,7 @@ def test_spread_does_not_wait_only_for_a_full_node_while_another_has_capacity() 
 
 def test_silent_and_crowded_nodes_come_last() -> None:
     nodes = view(a=(1, 0), b=(2, 2), c=(2, 2))
-    assert nodes.silence(B) and not nodes.silence(B)
+    nodes.silence(B)
     assert nodes.divide("x", CPU, 1, {}) == {C: 1}
     nodes.report(B, {"CPU": 2}, {"CPU": 2})
     nodes.report(C, {"CPU": 2}, {"CPU": 2}, 0.95)

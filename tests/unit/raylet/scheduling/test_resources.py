@@ -136,7 +136,6 @@ def test_missing_names_the_resource_and_the_amount() -> None:
     assert node.missing(ResourceSet.of({"CPU": 1})) == "1 CPU requested, 0.25 of 1 free"
     assert not node.feasible(ResourceSet.of({"GPU": 1}))
     assert node.feasible(ResourceSet.of({"CPU": 1}))
-    assert not node.feasible(ResourceSet.of({"CPU": 1}), excluding={"CPU": 1})
 
 
 def test_total_changes_keep_allocations() -> None:
