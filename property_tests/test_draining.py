@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.raylet.scheduling import draining as d
+from ftray.raylet.scheduling.bundles import BundleToken
 
 OTHERS = (b"k", b"m", b"n")
 TASKS_MS = 1_000.0
@@ -26,7 +27,7 @@ class DrainMachine(RuleBasedStateMachine):
         self.nodes = dict.fromkeys(OTHERS, 0.1)
         self.tasks: set[int] = set()
         self.actors: dict[Hashable, bool] = {}
-        self.bundles: dict[d.Bundles, bool] = {}
+        self.bundles: dict[BundleToken, bool] = {}
         self.objects: dict[bytes, d.Primary] = {}
         self.owners: dict[bytes, bytes] = {}
         """Workers here, and what each owns: that leaves after them."""
@@ -46,7 +47,7 @@ class DrainMachine(RuleBasedStateMachine):
     ) -> None:  # fmt: skip
         self.tasks = tasks
         self.actors = {**actors}
-        self.bundles = {d.Bundles(b"%d" % number, 1): busy for number, busy in bundles.items()}
+        self.bundles = {BundleToken(b"%d" % number, 1): busy for number, busy in bundles.items()}
         self.objects = {b"%d" % number: d.Primary(size) for number, size in objects.items()}
         self.owners = {b"w%d" % number: b"of w%d" % number for number in owners}
         self.look()
@@ -86,8 +87,8 @@ class DrainMachine(RuleBasedStateMachine):
 
     @rule(number=numbers)
     def nothing_runs_in_a_bundle_any_more(self, number: int) -> None:
-        if d.Bundles(b"%d" % number, 1) in self.bundles:
-            self.bundles[d.Bundles(b"%d" % number, 1)] = False
+        if BundleToken(b"%d" % number, 1) in self.bundles:
+            self.bundles[BundleToken(b"%d" % number, 1)] = False
 
     @precondition(lambda self: self.asked)
     @rule(number=st.integers(0, 20), refuses=st.booleans())

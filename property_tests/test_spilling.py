@@ -26,7 +26,6 @@ from ftray.store.spilling import (
     AskPinningClients,
     CreateAnswer,
     Limits,
-    Move,
     Outcome,
     PinAnswer,
     Refusal,
@@ -310,8 +309,8 @@ class Twin:
             elif isinstance(effect, PinAnswer):
                 assert isinstance(effect.token, int)
                 self.pinned(effect.token, effect.results)
-            elif isinstance(effect, Move):
-                self.jobs.append(effect.job)
+            elif isinstance(effect, Job):
+                self.jobs.append(effect)
             elif isinstance(effect, Unlink):
                 for number in effect.numbers:
                     self.disk.pop(number, None)  # of a creation that was given up there may be no file

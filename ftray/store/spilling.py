@@ -113,12 +113,6 @@ class PinAnswer(msgspec.Struct, frozen=True):
     results: tuple[Readable, ...]
 
 
-class Move(msgspec.Struct, frozen=True):
-    """Effect: write a file (`job.file` is 0) or read one. Report with `written`, `read` or `*_failed`."""
-
-    job: Job
-
-
 class Unlink(msgspec.Struct, frozen=True):
     """Effect: delete these files."""
 
@@ -132,7 +126,8 @@ class AskPinningClients(msgspec.Struct, frozen=True):
     clients: tuple[bytes, ...]
 
 
-Effect = CreateAnswer | PinAnswer | Move | Unlink | AskPinningClients
+Effect = CreateAnswer | PinAnswer | Job | Unlink | AskPinningClients
+"""A `Job` asks to write or read a file. Report with `written`, `read` or `*_failed`."""
 
 
 class _Creation(msgspec.Struct, eq=False):
@@ -501,7 +496,7 @@ class SpillingStore:
             self._restore_bytes -= self._restores.pop(object_id)
             if isinstance(job, Job):
                 self._reading[job.number] = object_id
-                self._effects.append(Move(job))
+                self._effects.append(job)
             elif job is not None:
                 self._send_to_file(object_id)
             else:  # it was freed, or has no waiters left
@@ -537,7 +532,7 @@ class SpillingStore:
             job = table.begin_spill()
             assert job is not None
             self._writes += 1
-            self._effects.append(Move(job))
+            self._effects.append(job)
 
     def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
         """A file could not be written, by the store or by a client that has then aborted its creation."""

@@ -87,7 +87,7 @@ class WorkerEviction:
         return here._replace(
             tasks=[lease.lease_id for lease in self._leases.by_id.values() if lease.job_id not in ending_jobs],
             actors=actors,
-            bundles={d.Bundles(*token): busy for token, busy in self._groups.bundles.in_use().items()},
+            bundles=self._groups.bundles.in_use(),
             owners=sorted(owners | self._owners.pending()),
             unschedulable={actor.token for actor in hosted if self._is_unschedulable(actor)},
         )

@@ -42,7 +42,7 @@ from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store import spilling
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
-from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
+from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Job, Loan, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import SpillingStore
 
 log = logging.getLogger("ftray.raylet")
@@ -371,8 +371,8 @@ class StoreService:
                 self._answer_creation(*astuple(effect))
             elif isinstance(effect, spilling.PinAnswer):
                 self._answer_pins(effect)
-            elif isinstance(effect, spilling.Move):
-                self._files.submit(effect.job)
+            elif isinstance(effect, Job):
+                self._files.submit(effect)
             elif isinstance(effect, spilling.Unlink):
                 self._files.unlink(effect.numbers)
             else:

@@ -25,6 +25,7 @@ still being killed.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -316,8 +317,7 @@ def _in_certain_bundles(reservation: Reservation) -> set[str]:
 
 
 def _sum(bundles: Iterable[Mapping[str, float]]) -> ResourceSet:
-    units: dict[str, int] = {}
+    units: Counter[str] = Counter()
     for resources in bundles:
-        for name, amount in ResourceSet.of(resources).items():
-            units[name] = units.get(name, 0) + amount
+        units.update(ResourceSet.of(resources).units)
     return ResourceSet(units)

@@ -35,18 +35,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftray.raylet.scheduling.bundles import BundleToken
+
 STUCK_MS = 10_000.0
 OWNERS_STUCK_MS = 60_000.0
 PROGRAMS = "programs"
 STORE_FULL = 0.8
 """A node whose object store is fuller than this receives objects last."""
-
-
-class Bundles(NamedTuple):
-    """The reservation of one attempt of a placement group."""
-
-    group_id: bytes
-    attempt: int
 
 
 class Primary(msgspec.Struct, frozen=True):
@@ -60,7 +55,7 @@ class NodeContents(NamedTuple):
     """Leases under which tasks run."""
     actors: Mapping[Hashable, bool] = {}
     """Whether each actor may restart elsewhere, by its token."""
-    bundles: Mapping[Bundles, bool] = {}
+    bundles: Mapping[BundleToken, bool] = {}
     """Whether anything runs in each reservation."""
     objects: Mapping[bytes, Primary] = {}
     owners: Collection[bytes] = ()
@@ -125,7 +120,7 @@ class EndActor(msgspec.Struct, frozen=True):
 class ReturnBundles(msgspec.Struct, frozen=True):
     """Effect: return the bundles."""
 
-    bundles: Bundles
+    bundles: BundleToken
 
 
 class Send(msgspec.Struct, frozen=True):

@@ -462,32 +462,14 @@ class LeaseScheduler:
 
     def leases(self) -> list[LeaseRow]:
         """Rows for the status: all leases, oldest first."""
-        rows = []
-        for lease in self._leases.values():
-            client = b""
-            class_id = 0
-            token = None
-            job_id = b""
-            if lease.demand is not None:
-                client = lease.demand.client.client_id
-                class_id = lease.demand.class_id
-                job_id = lease.demand.job_id
-            elif lease.dedicated is not None:
-                token = lease.dedicated.token
-            rows.append(
-                LeaseRow(
-                    lease.lease_id,
-                    client,
-                    class_id,
-                    token,
-                    job_id,
-                    lease.shape.amounts,
-                    lease.blocked,
-                    lease.recalled,
-                    self.accelerators.gpus_of(lease.lease_id),
-                )
-            )
-        return rows
+        return [self._row(lease) for lease in self._leases.values()]
+
+    def _row(self, lease: Lease) -> LeaseRow:
+        state = lease.shape.amounts, lease.blocked, lease.recalled, self.accelerators.gpus_of(lease.lease_id)
+        if (demand := lease.demand) is not None:
+            return LeaseRow(lease.lease_id, demand.client.client_id, demand.class_id, None, demand.job_id, *state)
+        assert lease.dedicated is not None
+        return LeaseRow(lease.lease_id, b"", 0, lease.dedicated.token, b"", *state)
 
     # --- granting ----------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,6 @@ from ftray.store.spilling import (
     AskPinningClients,
     CreateAnswer,
     Limits,
-    Move,
     PinAnswer,
     Refusal,
     Refused,
@@ -84,7 +83,7 @@ class World:
         return self.settle()
 
     def jobs(self, effects: Sequence[Any]) -> list[Job]:
-        return [effect.job for effect in effects if isinstance(effect, Move)]
+        return [effect for effect in effects if isinstance(effect, Job)]
 
     def spill(self, effects: Sequence[Any]) -> list[Any]:
         """The writes among these effects end well."""
@@ -398,8 +397,8 @@ def test_restores_and_creations_take_turns() -> None:
     effects = world.release("p", A)
     assert len(world.jobs(effects)) == 2
     assert served(effects) == ["1", "2"]
-    kinds = [type(effect) for effect in effects if isinstance(effect, CreateAnswer | Move)]
-    assert kinds == [Move, CreateAnswer, Move, CreateAnswer]
+    kinds = [type(effect) for effect in effects if isinstance(effect, CreateAnswer | Job)]
+    assert kinds == [Job, CreateAnswer, Job, CreateAnswer]
 
 
 def test_no_more_is_read_at_once_than_the_lane_takes() -> None:

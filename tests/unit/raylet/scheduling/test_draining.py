@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from math import inf
 
+from ftray.raylet.scheduling.bundles import BundleToken
 from ftray.raylet.scheduling.draining import (
     OWNERS_STUCK_MS,
     STUCK_MS,
-    Bundles,
     Drain,
     EndActor,
     EndTask,
@@ -22,7 +22,7 @@ from ftray.raylet.scheduling.draining import (
 )
 
 NODES = {b"m": 0.1, b"n": 0.1}
-GROUP = Bundles(b"g", 1)
+GROUP = BundleToken(b"g", 1)
 
 
 def test_a_node_with_nothing_goes_at_once() -> None:
