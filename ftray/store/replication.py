@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Mapping
 from msgspec import Struct
 
 from ftray.base.backoff import Backoff
+from ftray.base.dicts import set_member
 from ftray.store.copy_placement import Domains
 
 STORE_FULL = 0.8
@@ -188,7 +189,7 @@ class Replication:
     def on_node(self, node_id: bytes, draining: bool) -> None:
         """A node that is not a driver's has joined, or has begun to drain."""
         self._counted[node_id] = None
-        _set(self.targets, node_id, not draining)
+        set_member(self.targets, node_id, not draining)
         self.on_reachable(node_id)
 
     def on_reachable(self, node_id: bytes) -> None:
@@ -284,8 +285,8 @@ class Replication:
         elif copies.retry_ms is None and not copies.asked:
             copies.retry_ms = now_ms + PAUSE_MS.pause(copies.rounds)
         self._settle_and_report(object_id, copies, short, hopeful, now_ms)
-        _set(self._short, object_id, short or is_exposed or bool(copies.asked))
-        _set(self._timed, object_id, copies.retry_ms is not None or copies.deadline_ms is not None)
+        set_member(self._short, object_id, short or is_exposed or bool(copies.asked))
+        set_member(self._timed, object_id, copies.retry_ms is not None or copies.deadline_ms is not None)
 
     def _request_copies(self, object_id: bytes, copies: CopySet, nearby: Mapping[bytes, float]) -> None:
         while len(copies.refused) < REFUSALS_MAX:
@@ -369,10 +370,3 @@ class Replication:
         copies.asked[node_id] = copies.touched[node_id] = None
         source = sources[copies.rounds % len(sources)]
         self._effects.append(Take(node_id, object_id, copies.owner, copies.size, source, copies.value, may_refuse))
-
-
-def _set(table: dict[bytes, None], key: bytes, present: bool) -> None:
-    if present:
-        table[key] = None
-    else:
-        table.pop(key, None)

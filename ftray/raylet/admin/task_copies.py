@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from ftray.base import system
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.node_queries import (
     DeleteTaskCopies,
     GetTaskStream,
@@ -120,9 +121,9 @@ class TaskCopies:
             self._summaries.pop((job_id, node_id), None)
             for piece in self._pieces(job_id, node_id, "summary"):
                 with contextlib.suppress(msgspec.DecodeError):
-                    self._summaries[job_id, node_id] = size_bytes, _decode_summary(piece.data)
-            if len(self._summaries) > 2 * LISTED_MAX:
-                del self._summaries[next(iter(self._summaries))]
+                    put_bounded(
+                        self._summaries, (job_id, node_id), (size_bytes, _decode_summary(piece.data)), 2 * LISTED_MAX
+                    )
         return self._summaries.get((job_id, node_id), (0, None))[1]
 
     def _rows(self, copies: Sequence[Copy], prefix: str = "", since_s: float = 0.0) -> Rows:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.messages import ReportUsage
 from ftray.base.wire.task_reports import OTHER_NAMES
 
@@ -75,9 +76,7 @@ class UsageLedger:
             used = Used(task.cpu_s if 0 < task.cpu_s < 1e12 else 0.0, max(task.growth_bytes, sampled, 0))
             self._add(job_id, task.name, used)
             if task.task_id:
-                self.tasks[task.task_id] = used
-                if len(self.tasks) > TASKS_MAX:
-                    self.tasks.popitem(last=False)
+                put_bounded(self.tasks, task.task_id, used, TASKS_MAX)
         worker.at_s = report.at_s
         worker.cpu_s = report.cpu_s
         worker.has_children = report.has_children

@@ -5,6 +5,7 @@ Role: shell around `scheduling/loss_rate.py`, under the reactor's lock.
 
 from __future__ import annotations
 
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.domains import domain_of
 from ftray.base.wire.placement import is_driver_node
 from ftray.base.wire.reactor import Reactor
@@ -33,9 +34,7 @@ class Outlook:
         if record.state is NodeState.ALIVE:
             self._rate.on_node(record.node_id, domain.is_spot, now_ms)
         elif (life := (record.node_id, record.incarnation)) not in self._counted:
-            self._counted[life] = None
-            if len(self._counted) > DEATHS_KEPT:
-                del self._counted[next(iter(self._counted))]
+            put_bounded(self._counted, life, None, DEATHS_KEPT)
             self._rate.on_gone(record.node_id, not record.draining, now_ms)
 
     def review(self, period_ms: float) -> None:

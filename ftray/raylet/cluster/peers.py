@@ -29,6 +29,7 @@ from functools import partial
 
 import msgspec
 
+from ftray.base.dicts import put_bounded
 from ftray.base.ids import short
 from ftray.base.wire.domains import domain_of
 from ftray.base.wire.failure_detector import pause_ms
@@ -364,9 +365,8 @@ class PeerNodes:
 
     def _remove(self, node_id: bytes, cause: str, routine: bool) -> None:
         self.suspicion.forget(node_id)
-        why = self.dead[node_id] = f"its node is dead: {cause}"
-        if len(self.dead) > DEAD_NODES_MAX:
-            self.dead.popitem(last=False)
+        why = f"its node is dead: {cause}"
+        put_bounded(self.dead, node_id, why, DEAD_NODES_MAX)
         self.acquainted.discard(node_id)
         self.domains.remove(node_id)
         self.on_listed_dead.emit(node_id, why)

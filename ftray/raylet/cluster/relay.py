@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import asdict
 
+from ftray.base.dicts import put_bounded
 from ftray.base.wire import messages as m
 from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.fence_messages import FenceLease, LeaseFenced
@@ -167,9 +168,7 @@ class ClientRelay:
                 self._peers.forward(peer, client, m.LeaseDemand(message.class_id, 0, last=True))
                 self._peers.forward(peer, client, m.ReturnLeases((message.lease_id,)))
                 return
-            self._workers[message.worker_id] = node_id
-            if len(self._workers) > WORKERS_MAX:
-                self._workers.popitem(last=False)
+            put_bounded(self._workers, message.worker_id, node_id, WORKERS_MAX)
         elif type(message) is m.LogLines:
             host = peer.address.rpartition(":")[0]
             if host != self._info.address.rpartition(":")[0]:

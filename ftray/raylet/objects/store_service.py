@@ -31,6 +31,7 @@ from msgspec.structs import astuple
 
 from ftray.base import system
 from ftray.base.config import Config
+from ftray.base.dicts import put_bounded
 from ftray.base.ids import object_id_of, short
 from ftray.base.wire import messages as m
 from ftray.base.wire.reactor import Reactor
@@ -275,9 +276,7 @@ class StoreService:
 
     def note_dead(self, owner: bytes) -> None:
         """An owner has died without a successor. Actors may still finish its calls, and store their results."""
-        self._dead_owners[owner] = None
-        if len(self._dead_owners) > DEAD_OWNERS_MAX:
-            self._dead_owners.popitem(last=False)
+        put_bounded(self._dead_owners, owner, None, DEAD_OWNERS_MAX)
 
     def drop_if_ownerless(self, object_id: bytes) -> None:
         """Frees a cached copy that has arrived after its owner's death, from a node that did not know of that yet."""

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from ftray.base import system
+from ftray.base.dicts import put_bounded
 from ftray.base.ids import JOB_ID_BYTES
 from ftray.base.wire.paths import encode_path
 from ftray.base.wire.placement import DRIVER_NODE_LABEL
@@ -301,9 +302,7 @@ class JobFolders:
                     with contextlib.suppress(OSError):
                         await self._in_thread(self._store.save, folder.path, label)
             return
-        self._expired[folder.key] = None
-        if len(self._expired) > EXPIRED_KEPT:
-            del self._expired[next(iter(self._expired))]
+        put_bounded(self._expired, folder.key, None, EXPIRED_KEPT)
         await self._remove(folder)
 
     async def _forget_unknown_jobs(self) -> None:

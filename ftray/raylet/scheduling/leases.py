@@ -23,6 +23,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from ftray.base.config import Config
+from ftray.base.dicts import set_member
 from ftray.base.wire.placement import AWAITS_ANYTHING, Awaited
 from ftray.raylet.scheduling.accelerators import Accelerators
 from ftray.raylet.scheduling.policy import NodePolicy
@@ -475,7 +476,7 @@ class LeaseScheduler:
 
     def _park(self, demand: DemandClass, parked: bool) -> None:
         demand.parked = parked
-        _include(self._policy.parked, demand, parked)
+        set_member(self._policy.parked, demand, parked)
         self._refresh(demand)
 
     def _grant(self, demand: DemandClass, backfill_ms: float) -> Grant:
@@ -538,11 +539,11 @@ class LeaseScheduler:
         self._report(demand, unmet and not shape.feasible)
         waiting = unmet and shape.feasible
         if shape.heap_bytes:
-            _include(self._policy.sized, demand, waiting)
+            set_member(self._policy.sized, demand, waiting)
             self.heap.is_known = True
         if demand.parked:
             demand.parked = waiting
-            _include(self._policy.parked, demand, waiting)
+            set_member(self._policy.parked, demand, waiting)
             waiting = False
         if waiting == demand.waiting:
             return
@@ -581,10 +582,3 @@ class LeaseScheduler:
     def _stop_waiting(self, waiter: DemandClass | Dedicated) -> None:
         if not waiter.shape.is_waiting():
             self._policy.on_not_waiting(waiter.shape)
-
-
-def _include(classes: dict[DemandClass, None], demand: DemandClass, is_member: bool) -> None:
-    if is_member:
-        classes[demand] = None
-    else:
-        classes.pop(demand, None)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
 from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.state.commands import DeathCauseRecord
@@ -51,9 +52,7 @@ class ExitRecords:
         """Without an exit status the process may still be starting calls."""
         scoreboard = self._scoreboards.pop(worker_id, None)
         if has_status and scoreboard is not None and (marks := read_marks(scoreboard.replies, worker_id)) is not None:
-            self.start_marks[worker_id] = marks
-            if len(self.start_marks) > MARKS_KEPT:
-                del self.start_marks[next(iter(self.start_marks))]
+            put_bounded(self.start_marks, worker_id, marks, MARKS_KEPT)
 
     def on_link_closed(self, client: Client, what: str, reason: str) -> None:
         """Records a partial cause: the link has closed, but the exit status is unknown."""
@@ -61,7 +60,7 @@ class ExitRecords:
             return
         text = client.exit_reason if client.exit_reason is not None else f"its connection was closed ({reason})"
         record = DeathCauseRecord(self._node, client.pid, client.worker_id.hex(), what=what, reason=text)
-        _keep(self._partial, client.worker_id, record)
+        put_bounded(self._partial, client.worker_id, record, CAUSES_KEPT)
 
     def on_reaped(self, process: Process, what: str) -> DeathCauseRecord:
         """Records the full cause, once the exit status is known and all output is read."""
@@ -85,7 +84,7 @@ class ExitRecords:
             process.stderr_tail(),
             reason,
         )
-        _keep(self._complete, process.worker_id, record)
+        put_bounded(self._complete, process.worker_id, record, CAUSES_KEPT)
         for waiter in self._waiters.pop(process.worker_id, ()):
             waiter.timer.cancel()
             waiter.callback(record)
@@ -127,9 +126,3 @@ def describe_death(record: DeathCauseRecord) -> str:
     """Describes a death, with what the process ran and why it ended."""
     doing = f" while running {record.what}" if record.what else ""
     return f"{describe_exit(record)}{doing}" + (f": {record.reason}" if record.reason else "")
-
-
-def _keep(table: OrderedDict[bytes, DeathCauseRecord], worker_id: bytes, record: DeathCauseRecord) -> None:
-    table[worker_id] = record
-    if len(table) > CAUSES_KEPT:
-        table.popitem(last=False)
