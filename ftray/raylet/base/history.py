@@ -35,14 +35,48 @@ PERIOD_MS = 2_000.0
 _RELEASES = {each.subject: kind for kind, each in COUNTED.items() if each.effect == RELEASED}
 
 
-class HistoryWriter:
-    def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
+class PacedWriter:
+    """Writes to the history at a limited rate, and only after its earlier writes have ended."""
+
+    def __init__(self, reactor: Reactor, gcs: GcsClient, rate: WriteRate, delay_ms: float) -> None:
         self._reactor = reactor
         self._gcs = gcs
-        self._buffer = Buffer()
-        self._rate = WriteRate(BURST, PERIOD_MS)
+        self._rate = rate
+        self._delay_ms = delay_ms
         self._scheduled = False
         self._sequence = self._in_flight = 0
+
+    def has_unwritten(self) -> bool:
+        raise NotImplementedError
+
+    def flush(self) -> None:
+        """Writes now, ahead of this node's later commands."""
+        raise NotImplementedError
+
+    def _put(self, key: bytes, value: bytes) -> None:
+        self._in_flight += 1
+        self._gcs.command(KvPut(HISTORY, key, value), self._on_written)
+
+    def _schedule(self) -> None:
+        if self.has_unwritten() and not self._scheduled and not self._in_flight:
+            self._scheduled = True
+            self._reactor.call_later(max(self._delay_ms, self._rate.reserve(self._reactor.now_ms())), self._on_due)
+
+    def _on_due(self) -> None:
+        self._scheduled = False
+        self.flush()
+
+    def _on_written(self, result: Result) -> None:
+        self._in_flight -= 1
+        if not result.ok:
+            log.info("a part of the history was not stored: %s", result.message)
+        self._schedule()
+
+
+class HistoryWriter(PacedWriter):
+    def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
+        super().__init__(reactor, gcs, WriteRate(BURST, PERIOD_MS), DELAY_MS)
+        self._buffer = Buffer()
         self._open: dict[bytes, Counter[tuple[str, str, bytes]]] = {}
         """By owner: its losses without an outcome, by subject, fault and job."""
 
@@ -83,25 +117,10 @@ class HistoryWriter:
         message = f"node {short(node_id)} was fenced: it has learned that it was declared dead, and ended its work"
         self.record(Event(system.wall_time(), "node_fenced", message, node_fault(node_id, incarnation), node_id))
 
+    def has_unwritten(self) -> bool:
+        return bool(self._buffer)
+
     def flush(self) -> None:
-        """Writes now, ahead of this node's later commands."""
         for stream, batch in self._buffer.take().items():
             self._sequence += 1
-            self._in_flight += 1
-            key = key_of(stream, system.wall_time(), self._gcs.node_id, self._sequence)
-            self._gcs.command(KvPut(HISTORY, key, encode_batch(batch)), self._on_written)
-
-    def _schedule(self) -> None:
-        if self._buffer and not self._scheduled and not self._in_flight:
-            self._scheduled = True
-            self._reactor.call_later(max(DELAY_MS, self._rate.reserve(self._reactor.now_ms())), self._on_due)
-
-    def _on_due(self) -> None:
-        self._scheduled = False
-        self.flush()
-
-    def _on_written(self, result: Result) -> None:
-        self._in_flight -= 1
-        if not result.ok:
-            log.info("a part of the history was not stored: %s", result.message)
-        self._schedule()
+            self._put(key_of(stream, system.wall_time(), self._gcs.node_id, self._sequence), encode_batch(batch))

@@ -6,7 +6,6 @@ writes wait for the earlier ones, so none pile up while the GCS is away.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -17,15 +16,14 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.history.buffer import WriteRate
 from ftray.gcs.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
 from ftray.gcs.history.storage import VERSION
-from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import HISTORY
-from ftray.gcs.state.tables import KvRecord, Record, Result, Table, kv_key
+from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
+from ftray.raylet.base.history import PacedWriter
 from ftray.raylet.base.query_server import Query
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import GetJobCost
 
-log = logging.getLogger("ftray.raylet")
 
 PERIOD_MS = 5_000.0
 BURST = 4
@@ -35,16 +33,12 @@ ACCOUNTS_MAX = 2_000
 """A job that reports again after its account was dropped gets a second one, under another key."""
 
 
-class JobCosts:
+class JobCosts(PacedWriter):
     def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
-        self._reactor = reactor
-        self._gcs = gcs
+        super().__init__(reactor, gcs, WriteRate(BURST, PERIOD_MS), DELAY_MS)
         self._accounts: dict[bytes, tuple[bytes, Account]] = {}
         """By job, the least recently changed first: the key and the account."""
         self._unwritten: dict[bytes, tuple[bytes, Account]] = {}
-        self._rate = WriteRate(BURST, PERIOD_MS)
-        self._scheduled = False
-        self._sequence = self._in_flight = 0
 
     def on_report(self, job_id: bytes, report: TaskReport) -> None:
         if not (job_id and (report.useful_us or report.repeated_us or report.waits)):
@@ -68,8 +62,7 @@ class JobCosts:
     def write(self, job_id: bytes) -> None:
         """Writes a job's changes now, ahead of this node's later commands."""
         if (entry := self._unwritten.pop(job_id, None)) is not None:
-            self._in_flight += 1
-            self._gcs.command(KvPut(HISTORY, entry[0], encode_account(entry[1])), self._on_written)
+            self._put(entry[0], encode_account(entry[1]))
 
     def on_query(self, query: Query[GetJobCost]) -> None:
         job_id = bytes.fromhex(query.arguments.job_id)
@@ -84,18 +77,9 @@ class JobCosts:
         prefix = kv_key(HISTORY, prefix_of(job_id))
         self._gcs.read_all(Table.KV, reply, lambda code, text: query.fail(text), prefix=prefix)
 
-    def _schedule(self) -> None:
-        if self._unwritten and not self._scheduled and not self._in_flight:
-            self._scheduled = True
-            self._reactor.call_later(max(DELAY_MS, self._rate.reserve(self._reactor.now_ms())), self._on_due)
+    def has_unwritten(self) -> bool:
+        return bool(self._unwritten)
 
-    def _on_due(self) -> None:
-        self._scheduled = False
+    def flush(self) -> None:
         for job_id in list(self._unwritten):
             self.write(job_id)
-
-    def _on_written(self, result: Result) -> None:
-        self._in_flight -= 1
-        if not result.ok:
-            log.info("the cost of a job was not stored: %s", result.message)
-        self._schedule()
