@@ -46,7 +46,6 @@ from ftray.raylet.admin.metrics import NodeMetrics
 from ftray.raylet.admin.node_calls import NodeCalls, QueryRelay
 from ftray.raylet.admin.notices import DriverNotices
 from ftray.raylet.admin.parts import NodeParts
-from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.usage_queries import UsageQueries
@@ -276,8 +275,6 @@ class Raylet:
         self._archive: tuple[ArchiveFeed, Archive] | None = None
         self.usage = UsageReports(reactor, info, clients, leases, actors, groups, demand, self.memory, queries)
         self.process_usage = UsageQueries(parts)
-        self.store_sizes = StoreSizes(parts)
-        loads.on_received.subscribe(self.store_sizes.on_load)
         self.query_server = QueryServer(masks)
         self.query_server.register_later(partial(self._route_queries, control))
         self._explain_waits()
@@ -439,7 +436,7 @@ class Raylet:
         server.register(q.GetStatus, partial(queries.on_status, parts, self._exposed_copies))
         server.register(q.GetNode, lambda query: query.reply(describe_node(parts, self._exposed_copies(), {})))
         server.register(q.GetResources, partial(queries.on_resources, parts))
-        server.register(q.GetStoreSizes, self.store_sizes.on_query)
+        server.register(q.GetStoreSizes, partial(queries.on_store_sizes, parts))
         server.register(q.ListLogs, logs.on_list)
         server.register(q.ReadLog, logs.on_read)
         server.register(q.AddToHistory, self.history.on_query)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.base import system
 from ftray.base.ids import host_of, is_address_resource
 from ftray.base.wire.gather import Cancel, gather
-from ftray.base.wire.node_queries import GetObjectCopies, GetPeers, GetResources, GetStatus, StopNode
+from ftray.base.wire.node_queries import GetObjectCopies, GetPeers, GetResources, GetStatus, GetStoreSizes, StopNode
 from ftray.base.wire.process_queries import GetRunning, ReleaseIdleLeases
 from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.rows import group_row, is_listed, node_row, waiting_actors
@@ -32,6 +32,8 @@ REPLY_MS = 200.0
 STATUS_EXIT_MS, RESOURCES_EXIT_MS = 100.0, 1_000.0
 """How long to wait for exiting workers: for a status query, and for a driver's resource query."""
 OWNERS_WAIT_MS = 200.0
+STORES_WAIT_MS = 5_000.0
+"""Long enough for a busy node: askers size their work by the reply, and ask each node only once."""
 POLL_MS = 2.0
 GCS_WAIT_MS = 1_000
 _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
@@ -63,6 +65,15 @@ def on_resources(node: NodeParts, query: Query[GetResources]) -> None:
 
     requester = query.arguments.asker
     _reclaim(node, bytes.fromhex(requester), RESOURCES_EXIT_MS, lambda: node.loads.request_all(reply))
+
+
+def on_store_sizes(node: NodeParts, query: Query[GetStoreSizes]) -> None:
+    def reply() -> None:
+        stores = {node_id: peer.store_bytes for node_id, peer in node.peers.alive.items() if peer.store_bytes}
+        stores[node.info.node_id] = node.store.capacity_and_free()
+        query.reply({"stores": {node_id.hex(): list(sizes) for node_id, sizes in stores.items()}})
+
+    node.loads.request(map(bytes.fromhex, query.arguments.ask), reply, STORES_WAIT_MS)
 
 
 def on_status(node: NodeParts, exposed: Callable[[], list[str]], query: Query[GetStatus]) -> None:

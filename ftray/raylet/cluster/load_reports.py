@@ -60,6 +60,7 @@ class LoadReports:
     def on_report(self, peer: Peer, message: NodeLoad) -> None:
         peer.needs_us = message.needs_link
         peer.recent.acknowledged = message.acknowledged
+        peer.store_bytes = message.store_bytes or peer.store_bytes
         self.on_received.emit(peer.node_id, message)
         if message.asked:
             self.queries.on_reply(peer)

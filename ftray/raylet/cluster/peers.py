@@ -79,6 +79,8 @@ class Peer(msgspec.Struct, eq=False):
     routine_exit: bool = False
     """Set at its death: it was drained, or had no CPUs."""
     is_spot: bool = False
+    store_bytes: tuple[int, int] | None = None
+    """The capacity and free space of its store. Only the load reports that were asked for have them."""
     received_ms: float = 0.0
     recent: ResendBuffer = _NOTHING_SENT
 
