@@ -45,7 +45,7 @@ def _decide(node: Node, hosting: GcsHost, what: str, error: BaseException) -> No
 
 def _stay(node: Node, what: str, error: BaseException, outcome: str) -> None:
     report(what, error, outcome)
-    node.reactor.call_later(0, partial(node.raylet.avoid, REASON + node.log_path))
+    node.reactor.call_later(0, partial(node.raylet.quarantine.begin, REASON + node.log_path))
 
 
 def _exit(node: Node, what: str, error: BaseException) -> None:

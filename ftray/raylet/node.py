@@ -452,7 +452,7 @@ class Node:
         return "it is a head that the cluster needs, which would end with it" if needed else ""
 
     def declare_draining(self, reason: str, done: Callable[[Result], None]) -> None:
-        if self.spec.of_driver and not self.raylet.client_server.has_drivers():
+        if self.spec.of_driver and not self.raylet.client_server.drivers():
             done(Result(Code.OK, "", 0))  # Its exit is routine, and it gets no work that the GCS would have to stop.
             return
         self.membership.drain(reason, self.hosting.voting_heads() if self.hosting is not None else (), done)

@@ -163,18 +163,14 @@ class Raylet:
         status = self.status = NodeStatus()
         clients = self.clients = Clients()
         logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), self._find_job)
-        spill = os.path.join(info.session_dir, "spill")
-        store = StoreService(reactor, services, arena, node_id, spill, self.avoid, self._follow_owner, self._on_sealed)
         transfers = Transfers(
             reactor, services, arena, node_id, self._on_transfer_event, self._address_of, lambda x: self.slices.serve(x)
         )
-        self.store = store
         self.transfers = transfers
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
         self.costs = JobCosts(reactor, gcs)
         self.garbage = GarbageRequests(reactor, gcs, clients, lambda: self.leases.scheduler.runs_tasks)
-        store.on_stuck = self.garbage.on_store_stuck
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
@@ -189,9 +185,25 @@ class Raylet:
         jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
         quarantine = self.quarantine = Quarantine(reactor, node_id, peers)
 
+        spill = os.path.join(info.session_dir, "spill")
+        store = StoreService(
+            reactor, services, arena, node_id, spill, quarantine.begin, self._follow_owner, self._on_sealed
+        )
+        self.store = store
+        store.on_stuck = self.garbage.on_store_stuck
         copies = self.copies = RemoteCopies(reactor, node_id, clients, peers, store)
+        self.unreported = UnreportedResults(node_id, peers, store, copies, successors)
         pulls = self.pulls = PullManager(
-            reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease, self._on_taken_over
+            reactor,
+            node_id,
+            status,
+            traces,
+            peers,
+            store,
+            copies,
+            transfers,
+            self._demand_lease,
+            self.unreported.on_taken_over,
         )
         self.slices: SliceReads = SliceReads(services, peers, store, transfers)
         self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
@@ -226,7 +238,6 @@ class Raylet:
 
         owners = successors.owners
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, successors)
-        self.unreported = UnreportedResults(node_id, peers, store, copies, successors)
         self.eviction = WorkerEviction(
             reactor, status, clients, processes, setups, leases, actors, groups, owners, demand.view
         )
@@ -292,9 +303,6 @@ class Raylet:
         self.memory.start()
 
     # --- lower components' questions to higher ones ------------------------------------------------------------------
-
-    def avoid(self, reason: str) -> None:
-        self.quarantine.begin(reason)
 
     def _find_job(self, job_id: bytes, then: Callable[[bool], None]) -> None:
         self.jobs.find(job_id, then)
@@ -555,9 +563,6 @@ class Raylet:
         else:
             log.warning("the GCS sent an unexpected %s", type(message).__name__)
 
-    def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
-        self.unreported.on_taken_over(object_id, owner)
-
     def _on_usage_report(self, client: Client, message: m.ReportUsage) -> None:
         self.process_usage.on_usage_report(client, message)
         self.timeline.on_pauses(client, message.pauses)
@@ -598,32 +603,31 @@ class Raylet:
         self.processes.on_restarted.subscribe(self.preloading.on_fork_server_restarted, leases.dispatch_soon)
         self.processes.on_server_report.subscribe(self.preloading.on_report)
         self.preloading.on_spares_changed.subscribe(leases.dispatch_soon)
-        self.jobs.on_job_ended.subscribe(self.preloading.on_job_ended)
-        self.jobs.on_job_ended.subscribe(self.job_folders.on_job_ended)
-        self.jobs.on_job_ended.subscribe(self.processes.on_job_ended)
+        self.jobs.on_job_ended.subscribe(
+            self.preloading.on_job_ended,
+            self.job_folders.on_job_ended,
+            self.processes.on_job_ended,
+            partial(self.task_queries.collect, then=leases.kill_idle_of),
+        )
         self.jobs.on_remote_job.subscribe(self.preloading.on_remote_job)
         leases.devices.on_warning.subscribe(self.logs.notify)
         self.supervisor.on_start_failures.subscribe(self._on_start_failures)
-        self.jobs.on_job_ended.subscribe(partial(self.task_queries.collect, then=leases.kill_idle_of))
         self.quarantine.on_changed.subscribe(self._on_quarantine)
         self.setups.on_failed.subscribe(partial(demand.on_environment_failed, node_id))
         leases.on_dispatch_due.subscribe(self.dispatcher.dispatch)
         leases.on_sent.subscribe(self.memory.on_lease_sent)
-        leases.on_returned.subscribe(self.memory.heap.end)
-        leases.on_lease_lost.subscribe(self.memory.heap.end)
-        leases.on_lease_lost.subscribe(demand.on_lease_lost)
         leases.on_granting.subscribe(self.fences.on_granting)
-        leases.on_returned.subscribe(self.fences.on_returned)
-        leases.on_lease_lost.subscribe(self.fences.on_lease_lost)
+        leases.on_returned.subscribe(self.memory.heap.end, self.fences.on_returned)
+        leases.on_lease_lost.subscribe(self.memory.heap.end, demand.on_lease_lost, self.fences.on_lease_lost)
         leases.on_ended.subscribe(self.fences.on_lease_ended)
-        self.dispatcher.on_dispatched.subscribe(self.fences.on_dispatched)
-        self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
+        self.dispatcher.on_dispatched.subscribe(
+            self.fences.on_dispatched, demand.on_dispatched, self.loads.on_load_changed, self.usage.on_changed
+        )
         self.memory.on_measured.subscribe(self.process_usage.on_measured)
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
         self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone, self.usage.on_disconnected)
-        self.dispatcher.on_dispatched.subscribe(self.usage.on_changed)
         demand.on_divided.subscribe(self.usage.on_changed)
 
     def _subscribe_to_peer_events(self) -> None:

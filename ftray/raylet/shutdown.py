@@ -114,7 +114,7 @@ class Shutdown:
             self._stop("the program that had begun the session is gone")
             return
         # The job must end before its node does, and objects that others still hold must move.
-        await self._node.services.wait_until(lambda: not self._node.raylet.client_server.has_drivers(), DRIVER_EXIT_MS)
+        await self._node.services.wait_until(lambda: not self._node.raylet.client_server.drivers(), DRIVER_EXIT_MS)
         await self._drain("its program has ended")
 
     async def _drain(self, reason: str) -> None:

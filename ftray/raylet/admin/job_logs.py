@@ -40,10 +40,14 @@ _NAME = re.compile(r"[0-9a-f]{32}-[0-9]{1,10}")
 
 
 class LogFolder:
-    """Runs the work on a folder's `files` in a thread, one piece at a time. The first finds what the folder has."""
+    """Runs the work on a folder's `files` in a thread, one piece at a time. The first finds what the folder has.
 
-    def __init__(self, services: Services, path: str, logs_max: int, total_bytes_max: int) -> None:
+    `context` precedes the error of a query.
+    """
+
+    def __init__(self, services: Services, path: str, logs_max: int, total_bytes_max: int, context: str) -> None:
         self._services = services
+        self._context = context
         self.files = JobLogFiles(path, logs_max, total_bytes_max)
         self._busy = trio.StrictFIFOLock()
         self._expired_s: float | None = None
@@ -52,8 +56,8 @@ class LogFolder:
         async with self._busy:
             return await self._services.in_thread_when_possible(self._run, work)
 
-    def reply[A](self, query: Query[NodeQuery[A]], work: Callable[[], A], context: str) -> None:
-        query.reply_from_thread(self._services, self._busy, partial(self._run, work), context)
+    def reply[A](self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
+        query.reply_from_thread(self._services, self._busy, partial(self._run, work), self._context)
 
     def _run[A](self, work: Callable[[], A]) -> A:
         now_s = system.wall_time()
@@ -76,7 +80,13 @@ class JobLogQueries:
         self._info = info
         self._status = status
         self._gcs = gcs
-        self._folder = LogFolder(services, f"{info.records_dir}/jobs", LOGS_MAX, TOTAL_BYTES_MAX)
+        self._folder = LogFolder(
+            services,
+            f"{info.records_dir}/jobs",
+            LOGS_MAX,
+            TOTAL_BYTES_MAX,
+            "the job's log is not accessible on this node: ",
+        )
         self._files = self._folder.files
         self._unsent: int | None = None
         """During a drain: how many logs are yet to be handed over."""
@@ -133,14 +143,14 @@ class JobLogQueries:
             found = {name: [gap for each in had for gap in self._files.gaps(name, *each)] for name, had in logs.items()}
             return {name: gaps for name, gaps in found.items() if gaps}
 
-        self._run(query, lacking)
+        self._folder.reply(query, lacking)
 
     def on_write(self, query: Query[WriteJobLog]) -> None:
         asked = query.arguments
         _check_name(asked.name)
         config = self._reactor.config
         limits = (config.log_file_bytes_max, config.log_files_max)
-        self._run(query, lambda: self._files.write(asked.name, asked.offset, asked.data, *limits))
+        self._folder.reply(query, lambda: self._files.write(asked.name, asked.offset, asked.data, *limits))
 
     def on_read(self, query: Query[ReadJobLog]) -> None:
         _check_name(query.arguments.name)
@@ -151,13 +161,10 @@ class JobLogQueries:
                 data = query.mask.part(partial(self._files.read_span, query.arguments.name), len(data), offset)
             return {"offset": offset, "data": base64.b64encode(data).decode(), "size_bytes": size}
 
-        self._run(query, read)
+        self._folder.reply(query, read)
 
     def on_delete(self, query: Query[DeleteJobLogs]) -> None:
-        self._run(query, lambda: self._files.delete(query.arguments.names))
-
-    def _run[A](self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
-        self._folder.reply(query, work, "the job's log is not accessible on this node: ")
+        self._folder.reply(query, lambda: self._files.delete(query.arguments.names))
 
 
 def _check_name(name: str) -> None:

@@ -14,7 +14,7 @@ import os
 import struct
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -28,7 +28,6 @@ from ftray.base.wire.node_queries import (
     ListTasks,
     NodeTasks,
 )
-from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.task_records import ROW_KINDS, Copy, Kind, Piece, Rows, Summary, add_rows, combined, may_have
 from ftray.base.wire.task_reports import CANCELLED, PENDING_NODE_ASSIGNMENT, Counts, count_rows
 from ftray.base.wire.task_stream import NodeStream, Stream
@@ -60,7 +59,13 @@ def _log_name(job_id: str, node_id: str, kind: Kind) -> str:
 class TaskCopies:
     def __init__(self, services: Services, info: NodeInfo) -> None:
         self._services = services
-        self._folder = LogFolder(services, os.path.join(info.records_dir, "job-tasks-v1"), LOGS_MAX, TOTAL_BYTES_MAX)
+        self._folder = LogFolder(
+            services,
+            os.path.join(info.records_dir, "job-tasks-v1"),
+            LOGS_MAX,
+            TOTAL_BYTES_MAX,
+            "the records of tasks are not accessible on this head: ",
+        )
         self._files = self._folder.files
         self._summaries: dict[tuple[str, str], tuple[int, Summary]] = {}
         """By job and node: the summaries that queries have read, each with the length of its log then."""
@@ -100,7 +105,7 @@ class TaskCopies:
 
     def on_delete(self, query: Query[DeleteTaskCopies]) -> None:
         jobs = tuple(f"{each}-" for each in query.arguments.job_ids)
-        self._reply(query, lambda: self._files.delete([x for x in self._files.sizes() if x.startswith(jobs)]))
+        self._folder.reply(query, lambda: self._files.delete([x for x in self._files.sizes() if x.startswith(jobs)]))
 
     # --- reading, in a thread -----------------------------------------------------------------------------------------
 
@@ -161,7 +166,7 @@ class TaskCopies:
             useful = (x for x in parts if (its := self._summary(*x)) and (x[1] not in answered or its.dropped))
             return [(*part, lengths[part]) for part in useful]
 
-        self._reply(query, listed)
+        self._folder.reply(query, listed)
 
     def on_tasks(self, query: Query[ListTasks]) -> None:
         asked = query.arguments
@@ -177,11 +182,11 @@ class TaskCopies:
             paces = combined((name, x.pace(0.0)) for _, summary in parts for name, x in summary.stages.items())
             return NodeTasks([], rows, total, count_rows(counts), paces, now_s, self._cut_short(others))
 
-        self._reply(query, answer)
+        self._folder.reply(query, answer)
 
     def on_attempts(self, query: Query[ListAttempts]) -> None:
         asked = query.arguments
-        self._reply(query, lambda: self._rows(asked.copies, asked.task_id).attempts_of(asked.task_id))
+        self._folder.reply(query, lambda: self._rows(asked.copies, asked.task_id).attempts_of(asked.task_id))
 
     def on_stream(self, query: Query[GetTaskStream]) -> None:
         asked = query.arguments
@@ -193,7 +198,4 @@ class TaskCopies:
             cut = [(node_id, end_s) for node_id, end_s in self._cut_short(asked.copies) if since_s <= end_s <= until_s]
             return NodeStream(stream.merge(), [], cut)
 
-        self._reply(query, answer)
-
-    def _reply[A](self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
-        self._folder.reply(query, work, "the records of tasks are not accessible on this head: ")
+        self._folder.reply(query, answer)

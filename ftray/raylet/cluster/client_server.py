@@ -137,9 +137,6 @@ class ClientServer:
 
     # --- node shutdown -----------------------------------------------------------------------------------------------
 
-    def has_drivers(self) -> bool:
-        return any(client.driver for client in self._clients.by_id.values())
-
     def drivers(self) -> list[Client]:
         return [client for client in self._clients.by_id.values() if client.driver]
 

@@ -189,17 +189,13 @@ class PeerNodes:
             return False
         return all(self.alive[x].link is not None and x in self.inbound for x in self._neighbours)
 
-    @property
-    def silence_max_ms(self) -> int:
-        return self._reactor.config.node_timeout_max_ms
-
     def reachable(self, node_id: bytes) -> Peer | None:
         """The peer, unless it is suspect, dead or unknown."""
         return None if node_id in self.suspicion.suspects else self.alive.get(node_id)
 
     def is_timed_out(self, node_id: bytes) -> bool:
         """Whether the leader would have declared the node dead, had it received as little from it as this raylet."""
-        return node_id in self.linked and self.suspicion.silent_ms(node_id) > self.silence_max_ms
+        return node_id in self.linked and self.suspicion.silent_ms(node_id) > self._reactor.config.node_timeout_max_ms
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
