@@ -70,16 +70,23 @@ SENT_MAX = 10_000
 
 
 class InternalClient:
-    """An internal store client, whose replies go to `on_reply`."""
+    """An internal store client, whose replies go to `on_reply`. It has no unused pins to release under pressure."""
 
     job_id = b""
     driver = False
 
-    def __init__(self, name: bytes, on_reply: Any) -> None:
+    def __init__(self, name: bytes, store: StoreService, on_reply: Callable[[Any], None]) -> None:
         self.worker_id = name
         self.pid = system.getpid()
         self.link: Any = self
-        self.send = on_reply
+        self._store = store
+        self._on_reply = on_reply
+
+    def send(self, message: Message) -> None:
+        if isinstance(message, m.StorePressure):
+            self._store.release(self.link, m.ReleaseObjects((), message.request))
+        else:
+            self._on_reply(message)
 
 
 class _Request(msgspec.Struct, eq=False):
@@ -158,8 +165,8 @@ class PullManager:
         """Lease demands that wait for arguments, by client and class."""
         self._number = 0
         self._starting = False
-        self._fetcher: Any = InternalClient(b"fetched", self._on_created)
-        self._sender: Any = InternalClient(b"sent", self._on_pinned)
+        self._fetcher: Any = InternalClient(b"fetched", store, self._on_created)
+        self._sender: Any = InternalClient(b"sent", store, self._on_pinned)
         self._requested: dict[int, Requested] = {}
         self._sending: dict[int, _Sending] = {}
         self._requesters: dict[bytes, Requesters] = {}
@@ -388,12 +395,8 @@ class PullManager:
             primary=False,
         )
 
-    def _on_created(self, message: Message, payload: bytes = b"") -> None:
+    def _on_created(self, message: m.ObjectCreated) -> None:
         """Handles the store's reply to an allocation."""
-        if isinstance(message, m.StorePressure):
-            self._store.release(self._fetcher, m.ReleaseObjects((), message.request))
-        if not isinstance(message, m.ObjectCreated):
-            return
         number = message.request
         object_id = self._fetching[number]
         place = self._places[object_id]
@@ -593,12 +596,8 @@ class PullManager:
             requesters = self._requesters[object_id] = Requesters()
         return requesters
 
-    def _on_pinned(self, message: Message, payload: bytes = b"") -> None:
+    def _on_pinned(self, message: m.ObjectsPinned) -> None:
         """Handles the store's reply to a pin for sending."""
-        if isinstance(message, m.StorePressure):
-            self._store.release(self._sender, m.ReleaseObjects((), message.request))
-        if not isinstance(message, m.ObjectsPinned):
-            return
         request = self._requested.pop(message.request)
         object_id = request.object_id
         offset, size = message.places[0]

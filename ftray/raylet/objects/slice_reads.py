@@ -43,7 +43,7 @@ class SliceReads:
         self._peers = peers
         self._store = store
         self._transfers = transfers
-        self._reader: Any = InternalClient(b"slices", self._on_store_reply)
+        self._reader: Any = InternalClient(b"slices", store, self._on_pinned)
         self._pinning: dict[int, trio.MemorySendChannel[m.ObjectsPinned]] = {}
         self._number = 0
         self._sources: Counter[bytes] = Counter()
@@ -114,11 +114,8 @@ class SliceReads:
             return m.SlicesRead(message.request, (), found.lost, m.NO_SLICE if found.lacks_slice else m.NO_COPY), b""
         return m.SlicesRead(message.request, tuple(map(len, found.slices))), b"".join(found.slices)
 
-    def _on_store_reply(self, message: Message, payload: bytes = b"") -> None:
-        if isinstance(message, m.StorePressure):
-            self._store.release(self._reader, m.ReleaseObjects((), message.request))
-        elif isinstance(message, m.ObjectsPinned):
-            self._pinning.pop(message.request).send_nowait(message)
+    def _on_pinned(self, message: m.ObjectsPinned) -> None:
+        self._pinning.pop(message.request).send_nowait(message)
 
 
 async def _ask(message: m.ReadSlices, stream: Stream) -> Answer:
