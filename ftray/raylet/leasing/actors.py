@@ -508,24 +508,27 @@ class Actors:
         alive = ActorAlive(*actor.token, client.worker_id, client.endpoint, self._gcs.node_id, client.pid)
         self._gcs.command(alive, on_result)
 
+    def _report_end(self, token: tuple[bytes, int], command: ActorDied | ActorLoadFailed | ActorMoved) -> None:
+        def on_result(result: Result) -> None:  # A refusal means that the GCS has newer information.
+            self._ending.pop(token, None)
+
+        self._gcs.command(command, on_result)
+
     def _report_died(
         self, actor_id: bytes, incarnation: int, cause: DeathCauseRecord, may_restart: bool = True
     ) -> None:
-        def on_result(result: Result) -> None:  # A refusal means that the GCS has newer information.
-            self._ending.pop((actor_id, incarnation), None)
-
-        self._gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), on_result)
+        self._report_end((actor_id, incarnation), ActorDied(actor_id, incarnation, cause, may_restart))
 
     def _report_failed_load(self, actor: HostedActor, cause: DeathCauseRecord) -> None:
         cause = msgspec.structs.replace(cause, reason=clip(cause.reason, CAUSE_CHARS_MAX))  # with a traceback's end
-        self._gcs.command(ActorLoadFailed(*actor.token, cause), lambda result: self._on_reported(actor))
+        self._report_end(actor.token, ActorLoadFailed(*actor.token, cause))
 
     def _report_not_started(self, actor: HostedActor, cause: DeathCauseRecord, may_restart: bool) -> None:
         def on_known(has_state: bool) -> None:
             if has_state:
                 self._report_failed_load(actor, cause)
             else:
-                self._gcs.command(ActorDied(*actor.token, cause, may_restart), lambda result: self._on_reported(actor))
+                self._report_died(*actor.token, cause, may_restart)
 
         if actor.durable and not actor.stopping:
             self._ending[actor.token] = None
@@ -533,19 +536,12 @@ class Actors:
         else:
             self._report_died(*actor.token, cause, may_restart)
 
-    def _on_reported(self, actor: HostedActor) -> None:
-        self._ending.pop(actor.token, None)
-
     def _report_moved(self, actor: HostedActor, client: Client) -> None:
         cause = self._cause(actor.class_name, actor.moving, client)
-        if not (actor.owner or actor.outlives_drain):  # The GCS restarts any detached actor after `ActorMoved`.
+        if actor.owner or actor.outlives_drain:
+            self._report_end(actor.token, ActorMoved(*actor.token, cause))
+        else:  # The GCS restarts any detached actor after `ActorMoved`.
             self._report_died(*actor.token, cause)
-            return
-
-        def on_result(result: Result) -> None:
-            self._ending.pop(actor.token, None)
-
-        self._gcs.command(ActorMoved(*actor.token, cause), on_result)
 
     def _report_unplaced(self, actor: HostedActor, reason: str) -> None:
         self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), lambda result: None)

@@ -10,8 +10,6 @@ import signal
 from collections import OrderedDict
 from collections.abc import Callable
 
-import msgspec
-
 from ftray.base.dicts import put_bounded
 from ftray.base.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
 from ftray.base.wire.reactor import Reactor, Timer
@@ -27,11 +25,6 @@ MARKS_KEPT = 128
 OnCause = Callable[[DeathCauseRecord | None], None]
 
 
-class _Waiter(msgspec.Struct, frozen=True):
-    callback: OnCause
-    timer: Timer
-
-
 class ExitRecords:
     """Recent death causes and the queries that wait for them. Under the reactor's lock."""
 
@@ -40,7 +33,7 @@ class ExitRecords:
         self._node = node_id.hex()
         self._complete: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
         self._partial: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
-        self._waiters: dict[bytes, list[_Waiter]] = {}
+        self._waiters: dict[bytes, dict[Timer, OnCause]] = {}
         self._scoreboards: dict[bytes, Scoreboard] = {}
         self.start_marks: dict[bytes, dict[int, int]] = {}
         """By the worker of an actor, once its process has ended."""
@@ -85,9 +78,9 @@ class ExitRecords:
             reason,
         )
         put_bounded(self._complete, process.worker_id, record, CAUSES_KEPT)
-        for waiter in self._waiters.pop(process.worker_id, ()):
-            waiter.timer.cancel()
-            waiter.callback(record)
+        for timer, callback in self._waiters.pop(process.worker_id, {}).items():
+            timer.cancel()
+            callback(record)
         return record
 
     def get(self, worker_id: bytes) -> DeathCauseRecord | None:
@@ -103,13 +96,13 @@ class ExitRecords:
 
         def on_timeout() -> None:
             waiters = self._waiters[worker_id]
-            waiters.remove(waiter)
+            del waiters[timer]
             if not waiters:
                 del self._waiters[worker_id]
             callback(self.get(worker_id))
 
-        waiter = _Waiter(callback, self._reactor.call_later(wait_ms, on_timeout))
-        self._waiters.setdefault(worker_id, []).append(waiter)
+        timer = self._reactor.call_later(wait_ms, on_timeout)
+        self._waiters.setdefault(worker_id, {})[timer] = callback
 
 
 def describe_exit(record: DeathCauseRecord) -> str:
