@@ -26,7 +26,15 @@ from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
-from ftray.raylet.workers.fork_messages import MESSAGE_BYTES_MAX, Reaped, Report, Request, decode_report, encode
+from ftray.raylet.workers.fork_messages import (
+    MESSAGE_BYTES_MAX,
+    Reaped,
+    Report,
+    Request,
+    decode_report,
+    encode,
+    sockets_for_child,
+)
 from ftray.raylet.workers.fork_server import WRITING_END_MS, run_fork_server
 
 log = logging.getLogger("ftray.raylet")
@@ -53,62 +61,28 @@ class ForkServerProcess(msgspec.Struct, frozen=True):
 
 def start_by_fork(spec: ForkServerSpec, imports_first: bool = False) -> ForkServerProcess:
     """Forks a fork server. Only safe before threads start. Raises OSError."""
-    ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    kept = (spec.arena_fd,)
-    child = partial(
-        run_fork_server,
-        theirs.fileno(),
-        system.getpid(),
-        spec.entry,
-        spec.start_type,
-        kept,
-        spec.log_path,
-        imports_first,
-    )
-    try:
-        pid = system.fork(child)
-    except OSError:
-        ours.close()
-        raise
-    finally:
-        theirs.close()
-    return ForkServerProcess(pid, ours)
+    arguments = system.getpid(), spec.entry, spec.start_type, (spec.arena_fd,), spec.log_path, imports_first
+    with sockets_for_child() as (ours, theirs):
+        return ForkServerProcess(system.fork(partial(run_fork_server, theirs.fileno(), *arguments)), ours)
 
 
 def start_by_exec(spec: ForkServerSpec) -> ForkServerProcess:
     """Executes a fork server, when forking is unsafe. Raises OSError."""
-    ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    top = max(theirs.fileno(), spec.arena_fd, 2) + 1
-    inherited = [
-        (os.POSIX_SPAWN_DUP2, theirs.fileno(), top),
-        # The arena keeps its descriptor number for workers. The detour clears close-on-exec, which dup2 onto itself
-        # does only since glibc 2.29.
-        (os.POSIX_SPAWN_DUP2, spec.arena_fd, top + 1),
-        (os.POSIX_SPAWN_DUP2, top + 1, spec.arena_fd),
-        (os.POSIX_SPAWN_CLOSE, top + 1),
-    ]
     # Pass the current `sys.path`, since the launcher may have got it from anywhere.
     code = f"import sys; sys.path[:] = {sys.path!r}; from {fork_server.__name__} import main; main(sys.argv[1:])"
-    command = [
-        sys.executable,
-        "-P",
-        "-c",
-        code,
-        str(top),
-        str(system.getpid()),
-        spec.entry,
-        spec.start_type,
-        str(spec.arena_fd),
-        spec.log_path,
-    ]
-    try:
-        pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=inherited)
-    except OSError:
-        ours.close()
-        raise
-    finally:
-        theirs.close()
-    return ForkServerProcess(pid, ours)
+    with sockets_for_child() as (ours, theirs):
+        top = max(theirs.fileno(), spec.arena_fd, 2) + 1
+        inherited = [
+            (os.POSIX_SPAWN_DUP2, theirs.fileno(), top),
+            # The arena keeps its descriptor number for workers. The detour clears close-on-exec, which dup2 onto
+            # itself does only since glibc 2.29.
+            (os.POSIX_SPAWN_DUP2, spec.arena_fd, top + 1),
+            (os.POSIX_SPAWN_DUP2, top + 1, spec.arena_fd),
+            (os.POSIX_SPAWN_CLOSE, top + 1),
+        ]
+        arguments = top, system.getpid(), spec.entry, spec.start_type, spec.arena_fd, spec.log_path
+        command = [sys.executable, "-P", "-c", code, *map(str, arguments)]
+        return ForkServerProcess(os.posix_spawn(sys.executable, command, os.environ, file_actions=inherited), ours)
 
 
 class ForkClient:

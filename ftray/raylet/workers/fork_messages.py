@@ -10,6 +10,8 @@ All three run the same version of ftray.
 
 import socket
 from array import array
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 
@@ -104,6 +106,18 @@ Report = Forked | ForkFailed | Reaped | Loaded | ServerGone
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(Request).decode
 decode_report = msgspec.msgpack.Decoder(Report).decode
+
+
+@contextmanager
+def sockets_for_child() -> Iterator[tuple[system.Socket, system.Socket]]:
+    """Our end of a new connection and that of the child which the block starts. Ours stays open unless that fails."""
+    ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with theirs:
+        try:
+            yield ours, theirs
+        except OSError:
+            ours.close()
+            raise
 
 
 def receive(sock: system.Socket) -> tuple[bytes, tuple[int, ...]]:

@@ -35,6 +35,7 @@ from ftray.raylet.workers.fork_messages import (
     decode_report,
     encode,
     receive,
+    sockets_for_child,
 )
 from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent, reset_signals
 
@@ -204,13 +205,8 @@ class LibraryServers:
             self._give_back(queued)
 
     def _start(self, first: Load) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            try:
-                pid = system.fork(partial(self._become_server, theirs, first, os.getpid()))
-            except OSError:
-                ours.close()
-                raise
+        with sockets_for_child() as (ours, theirs):
+            pid = system.fork(partial(self._become_server, theirs, first, os.getpid()))
         ours.setblocking(False)
         self._poll.register(ours, select.POLLIN)
         self._servers[first.server_id] = _Server(first.server_id, pid, ours, time.monotonic(), time.monotonic())
