@@ -237,10 +237,8 @@ class Arena:
         fd = memory_file(f"ftray-arena-{os.urandom(16).hex()}", size_bytes)
         try:
             os.ftruncate(fd, size_bytes + extra_bytes)
-            try:
+            with contextlib.suppress(OSError):  # not a memfd
                 fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
-            except OSError:
-                pass  # not a memfd
             return cls(fd, size_bytes)
         except BaseException:
             os.close(fd)
@@ -395,10 +393,8 @@ class Arena:
         if self.fd >= 0:
             write_map, self._write_map, self._shared = self._write_map, None, None
             if write_map is not None:
-                try:
+                with contextlib.suppress(BufferError):  # a write view is alive: the map closes with it
                     write_map.close()
-                except BufferError:
-                    pass  # a write view is alive: the map closes with it
             os.close(self.fd)
             self.fd = -1
 

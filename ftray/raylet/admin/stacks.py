@@ -13,6 +13,7 @@ import re
 import trio
 
 from ftray.base.wire.signals import STACK_FILE, STACK_SIGNAL
+from ftray.raylet.session.dir_lock import stat_fields
 
 POLL_MS = 20
 POLLS_MAX = 25
@@ -67,9 +68,7 @@ async def dump_stack(pid: int) -> str:
 
 def _state(pid: int) -> str:
     """The process's kernel state, in words."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            state = file.read().rpartition(b")")[2].split()[0].decode()
-    except OSError, IndexError:
+    if not (fields := stat_fields(f"/proc/{pid}/stat")):
         return "it is gone"
+    state = fields[0]
     return {"T": "it is stopped", "D": "it waits for a device", "Z": "it has ended"}.get(state, f"its state is {state}")

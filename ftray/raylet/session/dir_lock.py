@@ -27,6 +27,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from ftray.base.portability.platforms import IS_LINUX
@@ -48,7 +49,6 @@ _LOCAL = frozenset((
 
 _held: dict[str, list[int]] = {}
 """Folder -> the descriptors that hold its locks."""
-_forks_watched = False
 
 
 class State(enum.Enum):
@@ -84,10 +84,8 @@ def make(root: str, name: str) -> str:
     except BaseException:
         _close(fds)
         for remove, path in ((os.unlink, os.path.join(new, HOLDER)), (os.rmdir, new)):
-            try:
+            with suppress(OSError):
                 remove(path)
-            except OSError:
-                pass
         raise
 
 
@@ -118,16 +116,16 @@ def _spared(folder: str) -> list[int]:
 
 
 def _hold(folder: str, fds: list[int]) -> None:
-    global _forks_watched
-    if not _forks_watched:
-        _forks_watched = True
-        os.register_at_fork(after_in_child=_unlock)
     _held.setdefault(folder, []).extend(fds)
 
 
 def _unlock() -> None:
     for folder in list(_held):
         release(folder)
+
+
+if IS_LINUX:
+    os.register_at_fork(after_in_child=_unlock)
 
 
 def release(folder: str) -> None:
@@ -143,10 +141,8 @@ def heartbeat() -> None:
     """The heartbeat: touches all held folders. Due every `HEARTBEAT_PERIOD_S`."""
     for fds in list(_held.values()):  # A thread may add a folder meanwhile.
         for fd in fds:
-            try:
+            with suppress(OSError):  # a full disk or an unreachable share: the next heartbeat may succeed
                 os.utime(fd)
-            except OSError:
-                pass  # a full disk or an unreachable share: the next heartbeat may succeed
 
 
 # --- other processes --------------------------------------------------------------------------------------------------

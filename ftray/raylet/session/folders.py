@@ -16,6 +16,7 @@ import os
 import stat
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from ftray.base.atomic_files import replace_file
@@ -121,11 +122,7 @@ def checked_root(root: str) -> str:
 
 def write_token(session_dir: str, token: bytes) -> None:
     """Writes the cluster token (hex, mode 0600)."""
-    fd = os.open(os.path.join(session_dir, "token"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        os.write(fd, token.hex().encode())
-    finally:
-        os.close(fd)
+    replace_file(os.path.join(session_dir, "token"), token.hex().encode(), mode=0o600)
 
 
 def write_node_json(session_dir: str, node: dict[str, Any]) -> None:
@@ -185,7 +182,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
 def clean_session(session_dir: str) -> None:
     """Removes everything but the logs. Never raises."""
     for name in ("node.json", "node.json.new", "tokens.1", "tokens.1.new", "token.new", "token", dir_lock.HOLDER):
-        _unlink(os.path.join(session_dir, name))
+        _try_to(os.unlink, os.path.join(session_dir, name))
     for name in ("sockets", "gcs", "environments"):
         remove_tree(os.path.join(session_dir, name))
     spill = os.path.join(session_dir, "spill")
@@ -195,7 +192,7 @@ def clean_session(session_dir: str) -> None:
         target = os.readlink(spill)
         if os.path.basename(target).startswith(_SPILL_PREFIX):
             remove_tree(target)
-        _unlink(spill)
+        _try_to(os.unlink, spill)
 
 
 def spill_elsewhere(session_dir: str, parent: str) -> None:
@@ -243,34 +240,22 @@ def folders(root: str, prefix: str = _PREFIX) -> list[str]:
     return [os.path.join(root, name) for name in sorted(names, reverse=True)]
 
 
-def _unlink(path: str) -> None:
-    try:
-        os.unlink(path)
-    except OSError:
-        pass
+def _try_to(remove: Callable[[str], None], path: str) -> None:
+    with suppress(OSError):
+        remove(path)
 
 
 def remove_tree(path: str) -> None:
     """Removes as much of a folder tree as possible. Never raises.
 
-    Not recursive, since programs may nest folders deeper than the recursion limit.
+    Not `shutil.rmtree`, which is slow to import, and needs a descriptor for each level of nesting.
     """
     if os.path.islink(path):
-        _unlink(path)
+        _try_to(os.unlink, path)
         return
-    found = [path]
-    for folder in found:  # the list grows: children come after their parent
-        try:
-            entries = list(os.scandir(folder))
-        except OSError:
-            continue
-        for entry in entries:
-            if entry.is_dir(follow_symlinks=False):
-                found.append(entry.path)
-            else:
-                _unlink(entry.path)
-    for folder in reversed(found):
-        try:
-            os.rmdir(folder)
-        except OSError:
-            pass
+    for folder, inner, names in os.walk(path, topdown=False):
+        for name in (*names, *inner):  # `inner` includes the links to folders.
+            _try_to(os.unlink, os.path.join(folder, name))
+        for name in inner:
+            _try_to(os.rmdir, os.path.join(folder, name))
+    _try_to(os.rmdir, path)

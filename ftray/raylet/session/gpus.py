@@ -214,7 +214,5 @@ def _descriptions(folder: Path, file: str) -> Iterator[str]:
 
 
 def _names(folder: Path) -> list[str]:
-    try:
-        return [entry.name for entry in folder.iterdir()]
-    except OSError:
-        return []
+    """Empty if the folder cannot be read."""
+    return [entry.name for entry in folder.glob("*")]

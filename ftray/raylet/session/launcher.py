@@ -20,7 +20,7 @@ import sys
 
 from ftray.base.hash_seed import DEFAULT_SEED, SEED_VARIABLE
 from ftray.base.portability import clocks
-from ftray.base.portability.platforms import require_linux
+from ftray.base.portability.platforms import IS_LINUX, require_linux
 from ftray.base.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
 
 TYPE_CHECKING = False
@@ -38,7 +38,6 @@ _ROOT = os.path.dirname(os.path.abspath(sys.modules["ftray"].__path__[0]))
 
 _started: list[NodeProcess] = []
 """The node processes that this process manages."""
-_forks_watched = False
 
 
 def python_command(module: str) -> list[str]:
@@ -66,11 +65,7 @@ class NodeProcess:
     def __init__(self, *, own_session: bool = True, token: str = "") -> None:
         """Starts the process in a new session, or only a new process group (for `init`; see `session/terminal.py`).
         Either way Ctrl-C does not reach it. `token` is that of the spec, if it is already known."""
-        global _forks_watched
         require_linux("a node on this machine")
-        if not _forks_watched:
-            _forks_watched = True
-            os.register_at_fork(after_in_child=_forget)
         self.stderr_tail = ""
         """The node's output up to its reply or exit."""
         self._spec_sent = False
@@ -232,3 +227,7 @@ def _forget() -> None:
     """Detaches the parent's nodes, in a forked child."""
     for node in list(_started):
         node.detach()
+
+
+if IS_LINUX:
+    os.register_at_fork(after_in_child=_forget)

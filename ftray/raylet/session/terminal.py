@@ -13,20 +13,12 @@ from __future__ import annotations
 import fcntl
 import os
 import termios
+from contextlib import suppress
 
 
 def leave_terminal() -> None:
-    """Gives up the controlling terminal, for this process and its children. A session leader keeps it, since other
-    processes would get a hangup."""
-    if os.getsid(0) == os.getpid():
-        return
-    try:
-        fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-    except OSError:
-        return  # there is none
-    try:
-        fcntl.ioctl(fd, termios.TIOCNOTTY)
-    except OSError:
-        pass
-    finally:
-        os.close(fd)
+    """Gives up the controlling terminal, if any, for this process and its children. A session leader keeps it, since
+    other processes would get a hangup."""
+    if os.getsid(0) != os.getpid():
+        with suppress(OSError), open("/dev/tty", "r+b", buffering=0) as terminal:
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)

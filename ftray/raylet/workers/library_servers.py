@@ -24,6 +24,7 @@ import msgspec
 
 from ftray.base import system
 from ftray.base.wire.termination import termination_flags
+from ftray.raylet.session.dir_lock import stat_fields
 from ftray.raylet.workers import other_python
 from ftray.raylet.workers.fork_messages import (
     Fork,
@@ -55,7 +56,7 @@ class _Server(msgspec.Struct, eq=False):
     sock: socket.socket
     progress_s: float
     loading_since_s: float | None
-    cpu_ticks: str = ""
+    cpu_ticks: list[str] = []
     held: dict[bytes, Queued] = {}
     sent: dict[bytes, Queued] = {}
     farewell: ServerGone | None = None
@@ -139,7 +140,7 @@ class LibraryServers:
                 if server.sent and now_s - server.progress_s > STALL_S:
                     self._end(server, f"it has forked nothing for {STALL_S:g} s")
                 continue
-            if (ticks := _cpu_ticks(server.pid)) != server.cpu_ticks:
+            if (ticks := stat_fields(f"/proc/{server.pid}/stat")[11:13]) != server.cpu_ticks:
                 server.cpu_ticks = ticks
                 server.progress_s = now_s
             is_stalled = now_s - server.progress_s > STALL_S
@@ -233,9 +234,3 @@ class LibraryServers:
             traceback.print_exc()
         finally:
             os._exit(70)
-
-
-def _cpu_ticks(pid: int) -> str:
-    with contextlib.suppress(OSError):
-        return " ".join((system.read_kernel_file(f"/proc/{pid}/stat") or "").rpartition(")")[2].split()[11:13])
-    return ""
