@@ -15,8 +15,6 @@ from collections.abc import Iterator
 class FairQueue[T]:
     """Round-robin queues by client. Operations take constant time, except `drop`: linear in the items dropped."""
 
-    __slots__ = ("waiting_bytes", "_by_client", "_length")
-
     def __init__(self) -> None:
         self._by_client: dict[bytes, deque[tuple[T, int]]] = {}
         """The queue of each client, in the order in which the clients are served."""

@@ -44,8 +44,6 @@ _Entry = tuple[int, int, Pull]
 class PullQueue:
     """A priority queue of pulls, with limits on those in flight."""
 
-    __slots__ = ("_bytes", "_heaps", "_number", "_running", "bytes_max", "pulls")
-
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.pulls: dict[bytes, Pull] = {}

@@ -31,8 +31,6 @@ Assigned = dict[str, tuple[int, ...]]
 class Accelerators:
     """The accelerators of one node. `total` has its resources, in units, and `gpus` is the pool of its GPUs."""
 
-    __slots__ = ("_bundles", "_pools", "_shares")
-
     def __init__(self, total: Mapping[str, int], gpus: Devices) -> None:
         kinds = [kind for kind in DEVICE_VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE]
         self._pools = {GPU: gpus} | {kind: Devices.counted(total[kind]) for kind in kinds}

@@ -39,8 +39,6 @@ HUNGRY_BYTES_MIN: Final = 32 * MIB
 class BlockedWorkerLimit:
     """Limits the memory of a node's blocked workers: those whose task leases have lent their CPUs."""
 
-    __slots__ = ("_awaited", "_config", "_stall", "_workers_max", "leases")
-
     def __init__(self, config: Callable[[], Config]) -> None:
         self._config = config
         self.leases: dict[int, Lease] = {}
@@ -102,11 +100,6 @@ class BlockedWorkerLimit:
 
 class Heap:
     """The hungry leases of a node. `budget_bytes` is the memory that they may use together, as last measured."""
-
-    __slots__ = (
-        "budget_bytes", "is_known", "leases", "_excess", "_excess_max", "_failed_trials", "_has_killed", "_stall",
-        "_config",
-    )  # fmt: skip
 
     def __init__(self, config: Callable[[], Config]) -> None:
         self.budget_bytes = math.inf

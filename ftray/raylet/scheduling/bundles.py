@@ -96,8 +96,6 @@ class BundleRow(Struct, frozen=True):
 
 
 class NodeBundles:
-    __slots__ = ("_by_group", "_node_id", "_reservations", "_returning", "_scheduler")
-
     def __init__(self, scheduler: LeaseScheduler, node_id: bytes) -> None:
         self._scheduler = scheduler
         self._node_id = node_id

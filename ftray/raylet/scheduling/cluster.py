@@ -134,11 +134,6 @@ class Sparing:
 class ClusterView:
     """The resources of all nodes, as seen by the local node `own`."""
 
-    __slots__ = (
-        "_driver_nodes", "_feasible", "_leaving", "_misses", "_nodes", "_promises", "_turns", "_watched", "own",
-        "queue_start",
-    )  # fmt: skip
-
     def __init__(self, own: bytes) -> None:
         self.own = own
         self.queue_start = 0

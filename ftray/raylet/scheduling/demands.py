@@ -83,10 +83,6 @@ class Demands:
     where)` says which lost node a request would have fitted.
     """
 
-    __slots__ = (
-        "_demands", "_lost", "_own_held", "_unmet", "avoided", "awaiting", "impossible", "leases", "possible", "view",
-    )  # fmt: skip
-
     def __init__(
         self,
         view: ClusterView,

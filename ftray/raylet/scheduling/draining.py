@@ -149,8 +149,6 @@ type Effect = RecallLease | EndTask | MoveActor | EndActor | ReturnBundles | Sen
 class Drain:
     """The state of one drain. `tasks_ms` is the deadline for running work, `limit_ms` for the node's exit."""
 
-    __slots__ = ("_asked", "_given", "_moved_ms", "_seen", "_sent", "finished", "limit_ms", "tasks_ms")
-
     def __init__(self, now_ms: float, tasks_ms: float, limit_ms: float = inf) -> None:
         self.tasks_ms = tasks_ms
         self.limit_ms = limit_ms

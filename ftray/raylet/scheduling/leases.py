@@ -107,11 +107,6 @@ class LeaseRow(msgspec.Struct, frozen=True):
 class LeaseScheduler:
     """The leases of one node. All methods are synchronous and cheap; times are milliseconds of any steady clock."""
 
-    __slots__ = (
-        "_clients", "_dedicated", "_policy", "_leases", "_next_lease_id", "_node",
-        "_reports", "_revoked", "_shapes", "_turns", "accelerators", "cpus", "heap", "blocked_limit", "occupied_gpus",
-    )  # fmt: skip
-
     def __init__(self, total: Mapping[str, float], base: int = 0, config: Callable[[], Config] = Config) -> None:
         """`total` has the node's resources. Lease ids start after `base`. `config` gives the settings, which change
         when the node joins a cluster. Raises like `ResourceSet.of`."""

@@ -33,8 +33,6 @@ class Reclaim(msgspec.Struct, frozen=True):
 
 
 class Reclaims:
-    __slots__ = ("_holders", "_node", "_reservations", "_turns")
-
     def __init__(self, node: NodeResources, holders: Holders, reservations: Reservations, turns: Turns) -> None:
         self._node = node
         self._holders = holders

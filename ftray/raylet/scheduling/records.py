@@ -32,8 +32,6 @@ def _is_cpu(name: str) -> bool:
 class Turns:
     """Queue positions; the lowest is next. Front positions are below all others, and each kind only grows."""
 
-    __slots__ = ("_front", "_last")
-
     def __init__(self) -> None:
         self._last = 0
         self._front = -(1 << 62)
@@ -236,8 +234,6 @@ class Shape:
 
 class Holders:
     """The task leases that hold each resource. A blocked lease does not hold its CPUs."""
-
-    __slots__ = ("_job_units", "_leases", "next_number")
 
     def __init__(self) -> None:
         self._leases: dict[str, dict[Lease, int]] = {}

@@ -61,8 +61,6 @@ class Reservation(Struct, eq=False):
 
 
 class Reservations:
-    __slots__ = ("_holders", "_node", "_stuck", "by_shape")
-
     def __init__(self, node: NodeResources, holders: Holders) -> None:
         self._node = node
         self._holders = holders

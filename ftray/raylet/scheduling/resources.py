@@ -183,8 +183,6 @@ class NodeResources:
     GPUs are also numbered devices: a GPU request fits only if suitable devices are free.
     """
 
-    __slots__ = ("_available", "_total", "gpus")
-
     def __init__(self, total: ResourceSet) -> None:
         self._total = dict(total.units)
         self._available = dict(total.units)

@@ -130,12 +130,6 @@ class WorkerPool:
     """The workers' states and the queued requests. `cpus` is rounded down; a node without CPUs keeps `extra`
     workers."""
 
-    __slots__ = (
-        "_extra", "_fresh", "_idle", "_idle_kill_ms", "_idle_number", "_keep", "_owners", "_owners_idle", "_owners_max",
-        "_requests", "_retry_at_ms", "_spare_holders", "_starting", "_starting_max", "_task_busy", "_task_requests",
-        "failures", "workers", "_launch_requests", "_launching", "_launch_failures", "spares", "_failing_since_ms",
-    )  # fmt: skip
-
     def __init__(self, cpus: float, extra: int, idle_kill_ms: float) -> None:
         self.workers: dict[bytes, Worker] = {}
         self.failures = 0
