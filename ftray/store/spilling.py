@@ -144,17 +144,14 @@ class _Creation(msgspec.Struct, eq=False):
     """Since when the creation has been stuck."""
 
 
-class _PinRequest:
-    __slots__ = ("client", "dead", "in_place", "left", "results", "token")
-
-    def __init__(self, token: object, client: bytes, count: int, in_place: bool) -> None:
-        self.token = token
-        self.client = client
-        self.in_place = in_place
-        self.results: list[Readable] = [None] * count
-        self.left = 0
-        """How many are still being written or restored."""
-        self.dead = False
+class _PinRequest(msgspec.Struct, eq=False):
+    token: object
+    client: bytes
+    results: list[Readable]
+    in_place: bool
+    left: int = 0
+    """How many are still being written or restored."""
+    dead: bool = False
 
 
 def _over(limits: Limits) -> str:
@@ -275,7 +272,7 @@ class SpillingStore:
     def pin(self, token: object, object_ids: tuple[bytes, ...], client: bytes, in_place: bool = False) -> None:
         """Pins objects for a client. A PinAnswer follows when each is readable or known to be missing. `in_place`:
         none is restored."""
-        request = _PinRequest(token, client, len(object_ids), in_place)
+        request = _PinRequest(token, client, [None] * len(object_ids), in_place)
         for position, object_id in enumerate(object_ids):
             if not self._try_pin(request, position, object_id):
                 request.left += 1

@@ -47,19 +47,18 @@ PARTS_MAX = 2_000
 _encode = msgspec.msgpack.encode
 
 
-class _Part:
-    def __init__(self, job_id: str) -> None:
-        self.job_id = job_id
-        self.by_owner: dict[bytes, CountRows] = {}
-        self.of_exited: Counts = Counter()
-        self.stages: dict[str, Stage] = {}
-        self.ends: Counter[Kind] = Counter()
-        """The length of each log."""
-        self.dropped: dict[str, int] = {}
-        self.change = 0
-        self.changed_s = 0.0
-        self.encoded: Piece | None = None
-        """The summary, if it has not changed since a head got it."""
+class _Part(msgspec.Struct, eq=False):
+    job_id: str
+    by_owner: dict[bytes, CountRows] = {}
+    of_exited: Counts = msgspec.field(default_factory=Counter)
+    stages: dict[str, Stage] = {}
+    ends: Counter[Kind] = msgspec.field(default_factory=Counter)
+    """The length of each log."""
+    dropped: dict[str, int] = {}
+    change: int = 0
+    changed_s: float = 0.0
+    encoded: Piece | None = None
+    """The summary, if it has not changed since a head got it."""
 
     def counts(self, without: Container[bytes] = ()) -> CountRows:
         owners = (row for owner_id, rows in self.by_owner.items() if owner_id not in without for row in rows)

@@ -152,17 +152,14 @@ class Stream(msgspec.Struct, eq=False):
     timer: Timer | None = None
 
 
-class WorkerLogs:
+class WorkerLogs(msgspec.Struct, eq=False):
     """Both streams of a worker, and its last stderr lines."""
 
-    __slots__ = ("job_id", "pid", "streams", "tail")
-
-    def __init__(self, pid: int, streams: tuple[Stream, Stream], tail_lines: int) -> None:
-        self.pid = pid
-        self.job_id = b""
-        """Where its lines go; empty while it belongs to no job."""
-        self.streams = streams
-        self.tail: deque[str] = deque(maxlen=max(tail_lines, 0))
+    pid: int
+    streams: tuple[Stream, Stream]
+    tail: deque[str]
+    job_id: bytes = b""
+    """Where its lines go; empty while it belongs to no job."""
 
 
 class _Outlet(msgspec.Struct, eq=False):
@@ -291,7 +288,7 @@ class LogHub:
             RotatedFile(path, config.log_file_bytes_max, config.log_files_max) for path in paths
         ]
         streams = Stream(STDOUT, out_fd, out), Stream(STDERR, err_fd, err)
-        logs = WorkerLogs(pid, streams, config.log_tail_lines)
+        logs = WorkerLogs(pid, streams, deque(maxlen=max(config.log_tail_lines, 0)))
         for stream in streams:
             system.set_blocking(stream.fd, False)
             self._reactor.watch(stream.fd, partial(self._on_readable, logs, stream))

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec import Struct
+
 from ftray.base.wire.reactor import Reactor
 from ftray.raylet.cluster.peers import Peer
 
 
-class _Query:
-    def __init__(self, waiting: set[bytes], send: Callable[[Peer], None], done: Callable[[], object]) -> None:
-        self.waiting = waiting
-        self.send = send
-        self.done = done
+class _Query(Struct, eq=False):
+    waiting: set[bytes]
+    send: Callable[[Peer], None]
+    done: Callable[[], object]
 
 
 class PeerQueries:

@@ -67,43 +67,36 @@ Done = Callable[[str], None]
 """Gets "" on success, or else the error."""
 
 
-class Part:
+class Part(msgspec.Struct, eq=False, kw_only=True):
     """A cached folder."""
 
-    __slots__ = ("bytes", "folder", "name", "ready", "users", "waiters")
-
-    def __init__(self, name: str, folder: str) -> None:
-        self.name = name
-        self.folder = folder
-        self.ready = False
-        self.bytes = 0
-        """The part's size; for a package, the packed size as an estimate."""
-        self.users = 0
-        """The number of held environments that use it."""
-        self.waiters: list[Done] = []
+    name: str
+    folder: str = ""
+    ready: bool = False
+    size_bytes: int = 0
+    """For a package, the packed size as an estimate."""
+    users: int = 0
+    """The number of held environments that use it."""
+    waiters: list[Done] = []
 
 
 class Installation(Part):
     """A virtual environment with a project's or a field's packages. `folder` is that of the latest attempt."""
 
-    __slots__ = ("attempt",)
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name, "")
-        self.attempt: trio.CancelScope | None = None
+    attempt: trio.CancelScope | None = None
 
 
 class Package(Part):
     """An uploaded folder or archive, named by its URI."""
 
-    __slots__ = ("digest", "suffix")
+    digest: bytes
+    suffix: str
 
-    def __init__(self, uri: str, root: str) -> None:
+    @classmethod
+    def at(cls, uri: str, root: str) -> Package:
         match = PACKAGE_URI.fullmatch(uri)
         assert match is not None
-        super().__init__(uri, os.path.join(root, match[1]))
-        self.digest = bytes.fromhex(match[1])
-        self.suffix = match[2]
+        return cls(bytes.fromhex(match[1]), match[2], name=uri, folder=os.path.join(root, match[1]))
 
     def import_paths(self, folder: str) -> list[str]:
         """The import paths of the package or its copy, with the parts of a wheel that an installer would move."""
@@ -185,7 +178,7 @@ class Environment:
             "ref_cnt": self.users,
             "creation_time_ms": None if state == "CREATING" else self.creation_ms,
             "error": self.error if state == "FAILED" else None,
-            "size_bytes": sum(part.bytes for part in self.parts),
+            "size_bytes": sum(part.size_bytes for part in self.parts),
         }
 
 
@@ -291,7 +284,7 @@ class Environments:
             return
         for part in [each for each in self._parts.values() if each.ready and not each.users]:
             del self._parts[part.name]
-            self._bytes -= part.bytes
+            self._bytes -= part.size_bytes
             old = f"{part.folder}.old-{os.urandom(4).hex()}"  # it may be needed again during removal
             try:
                 os.rename(part.folder, old)
@@ -362,7 +355,7 @@ class Environments:
             error = ""
             try:
                 uris = [each.listing for each in project_of(environment.env).folders if each.listing]
-                listings = {uri: b"".join(await self._download(Package(uri, "").digest)) for uri in uris}
+                listings = {uri: b"".join(await self._download(Package.at(uri, "").digest)) for uri in uris}
                 plan = await self._services.in_thread_when_possible(plan_for, environment.env, listings)
             except ValueError as problem:
                 error = str(problem)
@@ -382,10 +375,10 @@ class Environments:
 
     def _hold_parts(self, environment: Environment, plan: Plan) -> None:
         environment.plan = plan
-        environment.packages = {uri: self._cached(Package(uri, self.root)) for uri in plan.uris}
+        environment.packages = {uri: self._cached(Package.at(uri, self.root)) for uri in plan.uris}
         environment.parts = list(environment.packages.values())
         if plan.installation:
-            environment.installation = self._cached(Installation(plan.installation))
+            environment.installation = self._cached(Installation(name=plan.installation))
             environment.parts.append(environment.installation)
         for part in environment.parts:
             part.users += 1
@@ -420,7 +413,7 @@ class Environments:
             self._stop_installer(part)
         if not error:
             part.ready = True
-            part.bytes = size_bytes
+            part.size_bytes = size_bytes
             self._bytes += size_bytes
         for done in waiters:
             done(error)

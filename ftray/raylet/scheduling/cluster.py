@@ -38,6 +38,8 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 from ftray.base.ids import plain_resource
 from ftray.base.wire.domains import end_of
 from ftray.base.wire.placement import Where, is_driver_node, labels_of
@@ -119,16 +121,13 @@ class _Feasible(NamedTuple):
     """The nodes with GPUs, if the request needs none and other nodes could run it."""
 
 
-class Sparing:
+class Sparing(Struct, eq=False):
     """Why a demand keeps off nodes with GPUs although no other node is known to have room. It lasts until it is met."""
 
-    __slots__ = ("expected", "is_waiting", "waited_ms")
-
-    def __init__(self) -> None:
-        self.expected: dict[bytes, int] = {}
-        """The leases asked of each node without GPUs when it had room for them."""
-        self.is_waiting = False
-        self.waited_ms = 0.0
+    expected: dict[bytes, int] = {}
+    """The leases asked of each node without GPUs when it had room for them."""
+    is_waiting: bool = False
+    waited_ms: float = 0.0
 
 
 class ClusterView:
