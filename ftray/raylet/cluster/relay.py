@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import asdict
 
-from ftray.base.dicts import put_bounded
+from ftray.base.dicts import drop_group, put_bounded
 from ftray.base.wire import messages as m
 from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.fence_messages import FenceLease, LeaseFenced
@@ -136,11 +136,9 @@ class ClientRelay:
 
     def on_client_gone(self, client: Client, has_successor: bool) -> None:
         for queries in self._liveness_queries.values():
-            for key in [key for key in queries if key[0] == client.worker_id]:
-                del queries[key]
+            drop_group(queries, client.worker_id)
         for causes in self._cause_queries.values():
-            for asked in [asked for asked in causes if asked[0] == client.worker_id]:
-                del causes[asked]
+            drop_group(causes, client.worker_id)
         self._peers.broadcast(ClientDied(client.worker_id, has_successor))
 
     # --- from other nodes --------------------------------------------------------------------------------------------

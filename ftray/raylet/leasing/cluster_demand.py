@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Any
 
 from ftray.base import system
+from ftray.base.dicts import drop_group
 from ftray.base.wire.messages import (
     LeaseDemand,
     LeaseEnvironmentFailed,
@@ -196,8 +197,7 @@ class ClusterDemand:
 
     def on_client_gone(self, worker_id: bytes) -> None:
         self._demands.forget_client(worker_id)
-        for key in [key for key in self._declared if key[0] == worker_id]:
-            del self._declared[key]
+        drop_group(self._declared, worker_id)
 
     # --- from other nodes --------------------------------------------------------------------------------------------
 

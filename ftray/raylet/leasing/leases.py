@@ -11,6 +11,7 @@ from collections.abc import Hashable, Mapping
 from functools import partial
 
 from ftray.base import system
+from ftray.base.dicts import drop_group
 from ftray.base.ids import short
 from ftray.base.wire import messages as m
 from ftray.base.wire.domains import end_of
@@ -251,8 +252,7 @@ class Leases:
                 worker.link.send(m.LeaseOwnerDied(client.worker_id))
                 self._gone_owners.setdefault(lease.worker_id, set()).add(client.worker_id)
                 self._reactor.call_later(FREE_WAIT_MS, partial(self._on_free_timeout, lease))
-        for key in [key for key in self.infeasible if key[0] == client.worker_id]:
-            del self.infeasible[key]
+        drop_group(self.infeasible, client.worker_id)
         self._setups.on_client_gone(client)
         self.dispatch_soon()
 

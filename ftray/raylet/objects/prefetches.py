@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftray.base.dicts import drop_group
 from ftray.base.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.cluster.peers import PeerNodes
@@ -67,5 +68,4 @@ class Prefetches:
     def on_client_gone(self, client: Client) -> None:
         """Drops a dead client's requests. Other nodes drop theirs when they learn of the death."""
         for waiting in self._open.values():
-            for key in [key for key in waiting if key[0] == client.worker_id]:
-                del waiting[key]
+            drop_group(waiting, client.worker_id)

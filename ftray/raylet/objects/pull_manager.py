@@ -31,6 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ftray.base import system
+from ftray.base.dicts import drop_group
 from ftray.base.ids import short, short_object
 from ftray.base.wire import messages as m
 from ftray.base.wire.messages import LeaseDemand, Message
@@ -274,8 +275,7 @@ class PullManager:
         """Cancels a dead client's pulls, unless others want them too."""
         for request in list(self._requests.get(client.worker_id, ())):
             self._cancel(request)
-        for key in [key for key in self.deferred_demands if key[0] == client.worker_id]:
-            del self.deferred_demands[key]
+        drop_group(self.deferred_demands, client.worker_id)
 
     def _cancel(self, request: _Request) -> None:
         if self._forget(request):
