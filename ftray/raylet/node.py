@@ -120,12 +120,9 @@ class Node:
         self._tls_dir = checked_tls_dir(spec, environ)
         try:
             config = config_from(environ, spec.config)
-        except ValueError as error:
-            raise SpecError(str(error)) from None
-        gpus = gpus_of(spec, environ)
-        resources = resources_of(spec, gpus)
-        store_bytes = store_bytes_of(spec)
-        try:
+            gpus = gpus_of(spec, environ)
+            resources = resources_of(spec, gpus)
+            store_bytes = store_bytes_of(spec)
             self._accelerators = device_ids(resources, environ)
         except ValueError as error:
             raise SpecError(str(error)) from None
