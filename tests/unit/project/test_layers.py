@@ -74,7 +74,7 @@ PUBLIC_MODULES = {
 PART_OF = {"exceptions": "base", "runtime_env": "base", "demo": "chaos"}
 
 LOGIC = (
-    *within("base", "requirements user_input"),
+    *within("base", "dicts requirements user_input"),
     *within(
         "base.wire",
         "domains durable_calls failure_detector fence_messages frames group_messages handshake head_messages",
