@@ -24,6 +24,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any, Protocol
 
 import msgspec
@@ -127,6 +128,37 @@ class Timer:
 
     def cancel(self) -> None:
         self.fn = None
+
+
+class Alarm:
+    """A timer that can be set again and again, and calls `fn` once for all that has come before. Set it under the
+    reactor's lock."""
+
+    __slots__ = ("_due_ms", "_fn", "_reactor", "_timer")
+
+    def __init__(self, reactor: Reactor, fn: Callable[[], None]) -> None:
+        self._reactor = reactor
+        self._fn = fn
+        self._timer: Timer | None = None
+        self._due_ms = inf
+
+    def set(self, delay_ms: float) -> None:
+        """Does nothing if the alarm is set already."""
+        if self._timer is None:
+            self._timer = self._reactor.call_later(delay_ms, self._ring)
+
+    def set_at(self, due_ms: float) -> None:
+        """Does nothing if `due_ms` is infinite, or if an earlier call has given a time that is no later."""
+        if due_ms < self._due_ms:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._due_ms = due_ms
+            self._timer = self._reactor.call_later(max(0.0, due_ms - self._reactor.now_ms()), self._ring)
+
+    def _ring(self) -> None:
+        self._timer = None
+        self._due_ms = inf
+        self._fn()
 
 
 class Link:
@@ -327,7 +359,7 @@ class Reactor:
         self.tls_dir = tls_dir
         self.session_dir = ""
         """The folder of the node whose certificate this process shows, if it has no `tls_dir`."""
-        self._tls_quiet_until_ms = float("-inf")
+        self._tls_quiet_until_ms = -inf
         self.config = config
         self.keyring = Keyring(token)
         self.cluster_id = cluster_id
@@ -930,7 +962,7 @@ class Reactor:
         try:
             due = self._timers[0][0]
         except IndexError:
-            return float("inf")
+            return inf
         left_s = due - system.monotonic()
         return left_s if left_s > 0.0 else 0.0
 

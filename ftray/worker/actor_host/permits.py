@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ftray.base.wire.call_queries import AskCallPermit, EndCallPermit
 from ftray.base.wire.messages import PeerHello
+from ftray.base.wire.reactor import Alarm
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.actor_host.permit_queue import CallPermits, Load, Permit, Phase
@@ -30,7 +31,7 @@ class PermitService:
         self._answers: dict[Permit, Reply] = {}
         self._seen_call = b""
         """The last call that is known to have reached the actor's mode."""
-        self._is_sampling = False
+        self._alarm = Alarm(runtime.reactor, self._sample)
         peers.serve(AskCallPermit, self._on_asked)
         peers.serve(EndCallPermit, self._on_ended)
 
@@ -53,7 +54,6 @@ class PermitService:
         self._advance(0.0)
 
     def _sample(self) -> None:
-        self._is_sampling = False
         self._advance(SAMPLE_MS)
         self._runtime.flush()
 
@@ -68,9 +68,7 @@ class PermitService:
             self._release_if_open()
         if granted is not None:
             self._answers.pop(granted)(b"")
-        if not self._is_sampling:
-            self._is_sampling = True
-            self._runtime.reactor.call_later(SAMPLE_MS, self._sample)
+        self._alarm.set(SAMPLE_MS)
 
     def _load(self) -> Load:
         actor = self._state.actor

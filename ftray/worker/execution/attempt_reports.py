@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from ftray.base import system
-from ftray.base.wire.reactor import Link
+from ftray.base.wire.reactor import Alarm, Link
 from ftray.base.wire.task_messages import AttemptReport
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.costs import OwnerCosts
@@ -36,7 +36,7 @@ class AttemptReports:
         self._waits: dict[bytes, _Wait] = {}
         """By blocked task."""
         self._parent_link: Link | None = None
-        self._scheduled = False
+        self._alarm = Alarm(runtime.reactor, self._announce)
 
     def on_blocked(self) -> None:
         """The calling thread gives up its CPU."""
@@ -49,9 +49,7 @@ class AttemptReports:
             self._ledger.follow(task_id)
             self._parent_link = link
         self._waits.setdefault(task_id, _Wait(link, system.perf_counter())).threads += 1
-        if not self._scheduled:
-            self._scheduled = True
-            self._runtime.reactor.call_later(ANNOUNCE_MS, self._announce)
+        self._alarm.set(ANNOUNCE_MS)
 
     def on_unblocked(self) -> None:
         task_id = self._runtime.context().task_id
@@ -65,7 +63,6 @@ class AttemptReports:
 
     def _announce(self) -> None:
         """If the worker is lost during a long wait, its owner must not take that for run time."""
-        self._scheduled = False
         for task_id, wait in self._waits.items():
             if not wait.announced:
                 self._send(wait.link, task_id, wait, flush=True)

@@ -18,6 +18,7 @@ import signal
 
 from ftray.base import system
 from ftray.base.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerIdle
+from ftray.base.wire.reactor import Alarm
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
@@ -78,7 +79,7 @@ class CancelHandler:
         self._peers = peers
         self._canceller = canceller
         self._requests: dict[bytes, tuple[CancelTask, bytes]] = {}
-        self._flush_scheduled = False
+        self._flush_alarm = Alarm(runtime.reactor, self._flush)
 
     def on_cancel(self, message: CancelTask, owner: bytes) -> None:
         """Queues an owner's cancellation. A batch is handled with one scan of the task queue."""
@@ -139,13 +140,8 @@ class CancelHandler:
     def _flush(self) -> None:
         """Writes queued replies, including what the sockets do not accept at once, because the main thread may stay
         busy."""
-        if self._receiver.flush_nowait() and not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._runtime.reactor.call_later(POLL_MS, self._on_flush_timer)
-
-    def _on_flush_timer(self) -> None:
-        self._flush_scheduled = False
-        self._flush()
+        if self._receiver.flush_nowait():
+            self._flush_alarm.set(POLL_MS)
 
     def _cancel_unqueued(self, task_id: bytes, message: CancelTask, owner: bytes) -> None:
         if self._state.actor is not None:

@@ -18,7 +18,7 @@ from math import inf, isfinite
 from ftray.base import system
 from ftray.base.wire.messages import ClientReply, FlushMetrics, ReportMetrics
 from ftray.base.wire.metrics import DROPPED, Descriptor, Labels, SampleBudget, Series, encode_report
-from ftray.base.wire.reactor import Link
+from ftray.base.wire.reactor import Alarm, Link
 from ftray.base.wire.router import Router
 from ftray.owner.shell.runtime.state import Runtime
 
@@ -119,7 +119,7 @@ class Reporter:
         self._runtime = runtime
         self._raylet = raylet
         self._sent_ms = -inf
-        self._scheduled = False
+        self._alarm = Alarm(runtime.reactor, self._report)
         router.register(FlushMetrics, self._on_flush)
         recorder.on_change = self._on_change
         if recorder.changed:
@@ -139,12 +139,10 @@ class Reporter:
             self._schedule(max(0.0, self._sent_ms + PERIOD_MS - self._runtime.reactor.now_ms()))
 
     def _schedule(self, delay_ms: float) -> None:
-        if not self._scheduled and not self._runtime.closed:
-            self._scheduled = True
-            self._runtime.reactor.call_later(delay_ms, self._report)
+        if not self._runtime.closed:
+            self._alarm.set(delay_ms)
 
     def _report(self) -> None:
-        self._scheduled = False
         link = self._raylet()
         if link is None:
             self._schedule(PERIOD_MS)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from ftray.base import system
 from ftray.base.serialization.errors import describe_error
+from ftray.base.wire.reactor import Alarm
 from ftray.base.wire.task_messages import AttemptReport
 from ftray.base.wire.task_reports import OVERTAKEN, RAISED_AND_RETRIED, WORKER_LOST, AttemptRow, Site, site_of
 from ftray.gcs.history.events import NAME_CHARS_MAX, clip
@@ -50,7 +51,7 @@ class OwnerCosts:
         self._suspect_since_ms: dict[bytes, float] = {}
         self._waits: list[tuple[float, float]] = []
         self._waiting_since_s: float | None = None
-        self._watching = False
+        self._wait_alarm = Alarm(runtime.reactor, self._on_still_waiting)
         self.attempts: deque[AttemptRow] = deque(maxlen=runtime.config.task_events_max)
         """The attempts that were noted since the last report."""
 
@@ -199,19 +200,13 @@ class OwnerCosts:
             self.report_soon()
             return
         self._waiting_since_s = since_s or system.wall_time()
-        self._watch()
-
-    def _watch(self) -> None:
-        if not self._watching:
-            self._watching = True
-            self._runtime.reactor.call_later(WAIT_REPORT_MS, self._on_still_waiting)
+        self._wait_alarm.set(WAIT_REPORT_MS)
 
     def _on_still_waiting(self) -> None:
-        self._watching = False
         self.review_wait()
         if self._waiting_since_s is not None and not self._runtime.closed:
             self.report_soon()
-            self._watch()
+            self._wait_alarm.set(WAIT_REPORT_MS)
 
     # --- totals -------------------------------------------------------------------------------------------------------
 

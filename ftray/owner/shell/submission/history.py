@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from ftray.base import system
 from ftray.base.wire.messages import RecordHistory
+from ftray.base.wire.reactor import Alarm
 from ftray.gcs.history.buffer import Buffer
 from ftray.gcs.history.events import NAME_CHARS_MAX, Event, Example, actor_fault, clip, node_fault
 from ftray.gcs.history.losses import Losses
@@ -34,7 +35,7 @@ class OwnerHistory:
         self._raylet = raylet
         self._costs = costs
         self._buffer = Buffer()
-        self._scheduled = False
+        self._alarm = Alarm(runtime.reactor, self._send)
         self.tasks = Losses("tasks_interrupted", self._report)
         self.objects = Losses("objects_lost", self._report)
         self._differences: set[tuple[str, Outcome]] = set()
@@ -131,7 +132,8 @@ class OwnerHistory:
 
     def record(self, event: Event) -> None:
         self._buffer.add(event)
-        self._schedule()
+        if self._raylet.link is not None:
+            self._alarm.set(DELAY_MS)
 
     def _report(self, now_s: float, kind: str, fault: str, example: Example) -> None:
         runtime = self._runtime
@@ -141,13 +143,7 @@ class OwnerHistory:
             Event(now_s, kind, "", fault, runtime.node_id, runtime.worker_id, runtime.job_id, examples=(example,))
         )
 
-    def _schedule(self) -> None:
-        if not self._scheduled and self._raylet.link is not None:
-            self._scheduled = True
-            self._runtime.reactor.call_later(DELAY_MS, self._send)
-
     def _send(self) -> None:
-        self._scheduled = False
         batches = self._buffer.take()
         link = self._raylet.link
         registered = self._raylet.registered.message

@@ -6,10 +6,9 @@ Role: shell, under the runtime's lock. It exists only in an owner whose node has
 from __future__ import annotations
 
 from functools import partial
-from math import inf
 
 from ftray.base.ids import TASK_ID_BYTES
-from ftray.base.wire.reactor import Timer
+from ftray.base.wire.reactor import Alarm
 from ftray.owner.lineage.protection import Copying, Protection
 from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.shell.objects.copies import ObjectCopies
@@ -26,12 +25,11 @@ class ResultProtection:
         self._references = reconstruction.references
         self._logic = Protection(runtime.table, self._lineage, self._references, self._is_safe, self._is_final)
         self._logic.bytes_max = runtime.config.protected_bytes_max
-        self._timer: Timer | None = None
-        self._timer_ms = inf
+        self._alarm = Alarm(runtime.reactor, self._copy)
 
     def on_outlook(self, lifetime_s: float, has_losses: bool) -> None:
         self._logic.on_outlook(lifetime_s, has_losses, self._runtime.reactor.now_ms())
-        self._set_timer()
+        self._alarm.set_at(self._logic.next_ms)
 
     def on_ended(self, task: TaskRecord) -> None:
         if (found := self._lineage.tasks.get(task.task_id)) is None:
@@ -40,7 +38,7 @@ class ResultProtection:
             if object_id in self._logic.sizes:  # The copy was one of its former value.
                 self._copies.protect(object_id, lambda: None)
         self._logic.on_remembered(found, self._runtime.reactor.now_ms())
-        self._set_timer()
+        self._alarm.set_at(self._logic.next_ms)
 
     def on_freed(self, object_id: bytes) -> None:
         self._logic.on_freed(object_id)
@@ -57,19 +55,8 @@ class ResultProtection:
             and runtime.node_id in self._copies.kept[runtime.states.value_id(object_id)].nodes
         )
 
-    def _set_timer(self) -> None:
-        reactor = self._runtime.reactor
-        due_ms = self._logic.next_ms
-        if due_ms < self._timer_ms:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = reactor.call_later(max(0.0, due_ms - reactor.now_ms()), self._copy)
-            self._timer_ms = due_ms
-
     def _copy(self) -> None:
         runtime = self._runtime
-        self._timer = None
-        self._timer_ms = inf
         if runtime.closed:
             return
         runtime.process_releases()
@@ -78,14 +65,14 @@ class ResultProtection:
             for object_id in copying.object_ids:
                 self._copies.protect(object_id, holds.add())
             holds.release()
-        self._set_timer()
+        self._alarm.set_at(self._logic.next_ms)
         runtime.flush()
 
     def _on_copied(self, copying: Copying) -> None:
         if not self._runtime.closed:
             self._logic.on_copied(copying, self._runtime.reactor.now_ms())
             self._runtime.run_effects()
-            self._set_timer()
+            self._alarm.set_at(self._logic.next_ms)
             self._runtime.flush()
 
     def on_safe(self, object_id: bytes) -> None:

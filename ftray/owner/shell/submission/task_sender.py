@@ -15,7 +15,7 @@ from ftray.base.wire.messages import (
     decode,
     encode,
 )
-from ftray.base.wire.reactor import Handler, Link
+from ftray.base.wire.reactor import Alarm, Handler, Link
 from ftray.base.wire.task_messages import PauseOutput
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.shell.rpc.peers import Peers
@@ -77,7 +77,7 @@ class TaskSender:
         self._dispatcher = runtime.state.dispatcher
         self._backups = runtime.state.backups
         self._reconstruction = runtime.state.reconstruction
-        self._is_review_due = False
+        self._review_alarm = Alarm(runtime.reactor, self._review_throttled)
 
     # --- pushes ------------------------------------------------------------------------------------------------------
 
@@ -181,11 +181,8 @@ class TaskSender:
         self._peers.send(source.worker_id, source.endpoint, message)
 
     def review_throttled_soon(self, effect: ReviewThrottled) -> None:
-        if not self._is_review_due:
-            self._is_review_due = True
-            self._runtime.reactor.call_later(0, self._review_throttled)
+        self._review_alarm.set(0)
 
     def _review_throttled(self) -> None:
-        self._is_review_due = False
         if not self._runtime.closed:
             self._runtime.dispatch()

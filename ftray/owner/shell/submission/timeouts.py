@@ -12,7 +12,7 @@ from math import inf
 from ftray.base import system
 from ftray.base.ids import short
 from ftray.base.wire.messages import KillWorker
-from ftray.base.wire.reactor import Timer
+from ftray.base.wire.reactor import Alarm
 from ftray.base.wire.task_messages import TaskClock
 from ftray.exceptions import TaskTimeoutError
 from ftray.gcs.history.events import NAME_CHARS_MAX, Error, Event, clip, worker_fault
@@ -45,8 +45,7 @@ class TaskTimeouts:
         self._reconstruction = runtime.state.reconstruction
         self._results = results
         self._deadlines = Deadlines()
-        self._timer: Timer | None = None
-        self._timer_ms = inf
+        self._alarm = Alarm(runtime.reactor, self._check)
 
     def on_pushed(self, lease: Lease, task: TaskRecord) -> None:
         self._check_at(self._deadlines.on_pushed(lease, task, self._runtime.reactor.now_ms()))
@@ -56,17 +55,10 @@ class TaskTimeouts:
         self._check_at(self._deadlines.on_clock(lease, message.task_id, message.ran_ms, message.running, now_ms))
 
     def _check_at(self, due_ms: float) -> None:
-        if due_ms < self._timer_ms:
-            reactor = self._runtime.reactor
-            if self._timer is not None:
-                self._timer.cancel()
-            now_ms = reactor.now_ms()
-            self._timer_ms = min(due_ms, now_ms + CHECK_MAX_MS)
-            self._timer = reactor.call_later(max(0.0, self._timer_ms - now_ms), self._check)
+        if due_ms < inf:
+            self._alarm.set_at(min(due_ms, self._runtime.reactor.now_ms() + CHECK_MAX_MS))
 
     def _check(self) -> None:
-        self._timer = None
-        self._timer_ms = inf
         now_ms = self._runtime.reactor.now_ms()
         for lease, task in self._deadlines.expired(now_ms):
             if task.original is not None and lease.node_id in self._reconstruction.suspects:
