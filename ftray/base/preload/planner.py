@@ -25,6 +25,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.base.backoff import Backoff
+from ftray.base.bounded import put_bounded
 from ftray.base.preload.libraries import UNSAFE, large_packages, package_of
 from ftray.runtime_env import PRELOAD_MAX
 
@@ -385,9 +386,7 @@ class Planner:
 def _put[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Makes this the newest entry, and drops the oldest beyond the limit."""
     table.pop(key, None)
-    table[key] = value
-    if len(table) > size_max:
-        del table[next(iter(table))]
+    put_bounded(table, key, value, size_max)
 
 
 def _extend(modules: dict[str, None], more: Iterable[str], size_max: int = PRELOAD_MAX) -> None:

@@ -29,6 +29,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from ftray.base.backoff import Backoff
+from ftray.base.bounded import put_bounded
 
 DEAD_MAX = 100_000
 """How many deaths are remembered. A forgotten one is discovered again on demand."""
@@ -168,9 +169,7 @@ class FailureDetector:
         if worker_id in self.dead:
             return
         suspect = self._suspects.pop(worker_id, None)
-        self.dead[worker_id] = why
-        if len(self.dead) > DEAD_MAX:
-            del self.dead[next(iter(self.dead))]
+        put_bounded(self.dead, worker_id, why, DEAD_MAX)
         self.effects.append(Died(worker_id, suspect.endpoint if suspect is not None else "", why))
 
 

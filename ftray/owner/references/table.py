@@ -40,6 +40,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 
+from ftray.base.bounded import put_bounded
 from ftray.owner.effects import Effect, Effects
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.types import (
@@ -293,9 +294,7 @@ class ReferenceTable:
     def decline(self, token: Token) -> None:
         """The receiver will never read this reply, which may not have been made yet."""
         self.handed_off(token)
-        self._declined[token] = None
-        if len(self._declined) > DECLINED_MAX:
-            self._declined.popitem(last=False)
+        put_bounded(self._declined, token, None, DECLINED_MAX)
 
     def handed_off(self, token: Token) -> None:
         """The receiver has taken over the references of the reply (or will never get it)."""

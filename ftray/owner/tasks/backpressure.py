@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from ftray.base.bounded import put_bounded
 from ftray.base.config import Config
 from ftray.base.holds import Hold, StallTimeout
 from ftray.base.ids import task_id_of
@@ -260,9 +261,7 @@ class Backpressure:
         if pipeline.stalled_since_ms is None:
             pipeline.stalled_since_ms = self._now_ms - self._stall_timeout_ms(pipeline)
         self._changed[pipeline] = None
-        self._remembered[pipeline.consumer] = pipeline
-        if len(self._remembered) > REMEMBERED_MAX:
-            del self._remembered[next(iter(self._remembered))]
+        put_bounded(self._remembered, pipeline.consumer, pipeline, REMEMBERED_MAX)
 
     def _on_progress(self, pipeline: Pipeline) -> None:
         pipeline.stall.on_progress()

@@ -42,6 +42,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
+from ftray.base.bounded import put_bounded
 from ftray.base.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 from ftray.owner.effects import Effects
 from ftray.owner.references.table import Entry
@@ -1069,9 +1070,7 @@ class TaskDispatcher:
             if len(named.inflight) > 1 and not named.ending:
                 self.effects.append(Recall(named, tuple(named.inflight)[1:]))
         elif lease_id:
-            self.reclaimed_early[lease_id] = None
-            if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
-                del self.reclaimed_early[next(iter(self.reclaimed_early))]
+            put_bounded(self.reclaimed_early, lease_id, None, RECLAIMED_EARLY_MAX)
 
     def recall_queued(self, cls: ClassQueue) -> None:
         """Asks the workers of a class to return the tasks that they have not started."""

@@ -19,6 +19,7 @@ from collections import deque
 
 from msgspec import Struct
 
+from ftray.base.bounded import put_bounded
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo
 
@@ -114,9 +115,8 @@ class HeapEstimates:
             self._update(function, history)
 
     def _history_of(self, function: FunctionInfo) -> _History:
-        history = self._histories[function] = self._histories.pop(function, _History())
-        if len(self._histories) > FUNCTIONS_MAX:
-            del self._histories[next(iter(self._histories))]
+        history = self._histories.pop(function, _History())
+        put_bounded(self._histories, function, history, FUNCTIONS_MAX)
         return history
 
     def _leases_of(self, function: FunctionInfo) -> list[Lease]:

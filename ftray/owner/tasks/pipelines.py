@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
+from ftray.base.bounded import put_bounded
 from ftray.base.holds import Stall
 from ftray.base.ids import return_id
 from ftray.owner.references.table import Entry
@@ -151,9 +152,7 @@ class Consumers:
         last_id, known = self._latest.get(origin, (b"", ()))
         if last_id == object_id:
             consumers = tuple(dict.fromkeys((*known, *consumers)))[-SEARCHED_MAX:]
-        self._latest[origin] = object_id, consumers
-        if len(self._latest) > ORIGINS_MAX:
-            del self._latest[next(iter(self._latest))]
+        put_bounded(self._latest, origin, (object_id, consumers), ORIGINS_MAX)
 
     def forget(self) -> None:
         self._latest.clear()

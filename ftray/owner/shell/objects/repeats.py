@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from ftray.base.bounded import put_bounded
 from ftray.base.serialization.codec import Serialized
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.access import ObjectAccess
@@ -44,9 +45,7 @@ class RepeatedArguments:
             return earlier
         object_id = self._objects.put(value)
         with self._runtime.lock:
-            self._recent[looks] = object_id
-            if len(self._recent) > RECENT_MAX:
-                self._recent.popitem(last=False)
+            put_bounded(self._recent, looks, object_id, RECENT_MAX)
         return object_id
 
     def _take_if_equal(self, object_id: bytes, value: Serialized) -> bool:

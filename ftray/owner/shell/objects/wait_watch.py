@@ -21,6 +21,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ftray.base import system
+from ftray.base.bounded import put_bounded
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.base.wire.reactor import Timer
@@ -88,17 +89,11 @@ class Notices:
     def is_new(self, notice: Notice, now_s: float) -> bool:
         is_known = any(key in self._keys for key in notice.keys)
         for key in notice.keys:
-            _remember(self._keys, key, now_s)
+            put_bounded(self._keys, key, now_s, REMEMBERED_MAX)
         if is_known or now_s < self._kinds.get(notice.kind, -inf) + SIMILAR_PAUSE_S:
             return False
-        _remember(self._kinds, notice.kind, now_s)
+        put_bounded(self._kinds, notice.kind, now_s, REMEMBERED_MAX)
         return True
-
-
-def _remember(times_s: dict[str, float], key: str, now_s: float) -> None:
-    times_s[key] = now_s
-    if len(times_s) > REMEMBERED_MAX:
-        del times_s[next(iter(times_s))]
 
 
 class WaitWatch:
@@ -237,9 +232,7 @@ class WaitWatch:
         for (object_id, own_reason), text in zip(own_reasons.items(), texts):
             self._explanations.pop(object_id, None)
             if text:
-                self._explanations[object_id] = _Explanation(own_reason, asked_s, text)
-        while len(self._explanations) > EXPLANATIONS_MAX:
-            del self._explanations[next(iter(self._explanations))]
+                put_bounded(self._explanations, object_id, _Explanation(own_reason, asked_s, text), EXPLANATIONS_MAX)
 
     def _ask(self, object_ids: Iterable[bytes], left_s: float, now_s: float) -> None:
         pending = islice(filter(self._runtime.states.is_pending, object_ids), OBJECTS_SHOWN)

@@ -19,6 +19,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from ftray.base import system
+from ftray.base.bounded import put_bounded
 from ftray.base.ids import short_object
 from ftray.base.serialization.codec import Serialized
 from ftray.base.wire.messages import PeerHello, PushActorTask, PushTask
@@ -92,9 +93,7 @@ class Streaks:
             streak.spent_s += min(duration_s, now_s - streak.last_s)  # The steps of several threads overlap.
             streak.repeats += 1
             streak.last_s = now_s
-        self._by_key[key] = streak
-        if len(self._by_key) > STREAKS_MAX:
-            del self._by_key[next(iter(self._by_key))]
+        put_bounded(self._by_key, key, streak, STREAKS_MAX)
         return streak if streak.spent_s >= SPENT_MIN_S and streak.repeats >= REPEATS_MIN else None
 
     def restart(self, key: Hashable) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 
+from ftray.base.bounded import put_bounded
 from ftray.base.wire.messages import PeerHello
 from ftray.base.wire.peer_messages import PeerQuery
 from ftray.exceptions import ActorDiedError, TaskError
@@ -51,9 +52,7 @@ class ConstructorErrors:
         if message is not None:
             self._report(message)
             return
-        self._dropped[calls.actor_id] = None
-        if len(self._dropped) > DROPPED_MAX:
-            self._dropped.popitem(last=False)
+        put_bounded(self._dropped, calls.actor_id, None, DROPPED_MAX)
 
     def _report(self, message: ConstructorFailed) -> None:
         name = f"{message.class_name}.__init__"
