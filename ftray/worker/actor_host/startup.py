@@ -24,7 +24,6 @@ from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.context import current_task, task_context
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.shell.submission.constructor_errors import ConstructorFailed
 from ftray.store.scoreboard import Scoreboard
 from ftray.store.start_marks import begin_marks
@@ -171,19 +170,10 @@ class ActorStartup:
         if mode is None:
             state.exit_reason = "the actor could not start" if spec.durable else "the actor's constructor raised"
             if is_own_error and not runtime.detached and runtime.config.report_unread_errors:
-                self._tell_creator(spec, text.decode())
+                failure = ConstructorFailed(spec.task_id, spec.class_name, text.decode())
+                self._peers.ask_and_wait(spec.owner, spec.owner_endpoint, failure, CREATOR_WAIT_S)
         else:
             runtime.features.on_actor_started(spec, lambda: state.actor and state.actor.instance)
-
-    def _tell_creator(self, spec: ActorCreation, traceback: str) -> None:
-        answer = Answer()
-        with self._runtime.lock:
-            channel = self._peers.link_to(spec.owner, spec.owner_endpoint)
-            if channel is None:
-                return
-            self._peers.ask(channel, ConstructorFailed(spec.task_id, spec.class_name, traceback), answer.give)
-            self._runtime.flush()
-        block(self._runtime.reactor, answer.waiter, CREATOR_WAIT_S)
 
 
 def _follows_a_release(error: BaseException) -> bool:

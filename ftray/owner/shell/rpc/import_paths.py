@@ -34,7 +34,7 @@ from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.shell.runtime.waiting import Answer
 from ftray.runtime_env import INSTALLED_FOLDER
 
 ANSWER_S = 5.0
@@ -252,16 +252,11 @@ class JobFinder:
         return True
 
     def _ask(self, driver: Stamp) -> list[str] | None:
-        runtime = self._runtime
-        answer = Answer()
-        with runtime.lock:
-            link = self._peers.link_to(driver.driver_id, driver.endpoint)
-            if link is None:
-                self.driver = None  # it is dead, so its path is final
-                return None
-            self._peers.ask(link, GetImportPaths(), answer.give)
-            runtime.flush()
-        if not block(runtime.reactor, answer.waiter, ANSWER_S):
+        answer = self._peers.ask_and_wait(driver.driver_id, driver.endpoint, GetImportPaths(), ANSWER_S)
+        if answer is None:
+            self.driver = None  # it is dead, so its path is final
+            return None
+        if answer.waiter.remaining > 0:
             self._overdue = answer
             return None
         if answer.message is None:

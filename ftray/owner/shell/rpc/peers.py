@@ -30,6 +30,7 @@ from ftray.exceptions import ProtocolError
 from ftray.owner.references.outbox import Outbox
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import SENT
 
@@ -253,6 +254,18 @@ class Peers:
         number = self._pending.add(channel.worker_id, reply, partial(_wire_form, query))
         if channel.link is not None:
             channel.link.send(_wire_form(query, number))
+
+    def ask_and_wait(self, worker_id: bytes, endpoint: str, query: PeerQuery, timeout_s: float) -> Answer | None:
+        """Sends a query, and blocks until its answer or the timeout. None if the peer is dead. Not under the lock."""
+        answer = Answer()
+        with self._runtime.lock:
+            channel = self.link_to(worker_id, endpoint)
+            if channel is None:
+                return None
+            self.ask(channel, query, answer.give)
+            self._runtime.flush()
+        block(self._runtime.reactor, answer.waiter, timeout_s)
+        return answer
 
     def ask_self(self, query: PeerQuery, reply: Reply) -> None:
         self._served[query.what][1](self.hello(), query, reply)

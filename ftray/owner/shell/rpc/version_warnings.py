@@ -17,7 +17,6 @@ from ftray.base.wire.text import visible
 from ftray.owner.shell.rpc.import_paths import known_driver
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray")
 
@@ -52,13 +51,8 @@ class VersionWarnings:
             return
         if differences := self._new(other_versions(pickled)):
             name = visible(str(getattr(function, "__name__", "a function")))
-            answer = Answer()
-            with runtime.lock:
-                if (link := self._peers.link_to(driver.driver_id, driver.endpoint)) is None:
-                    return
-                self._peers.ask(link, VersionsDiffer(name, runtime.node_id.hex(), differences), answer.give)
-                runtime.flush()
-            block(runtime.reactor, answer.waiter, REPLY_S)
+            query = VersionsDiffer(name, runtime.node_id.hex(), differences)
+            self._peers.ask_and_wait(driver.driver_id, driver.endpoint, query, REPLY_S)
 
     def _on_query(self, worker: PeerHello, query: VersionsDiffer, reply: Reply) -> None:
         if differences := self._new(query.differences):

@@ -44,17 +44,14 @@ class AttemptCanceller:
         task.cancelled = True
         if lease.link is not None:
             lease.link.flush()
-        self.send(lease.worker_id, lease.endpoint, CancelTask(task.task_id, force, recursive, task.attempt, stale))
+        self._peers.send(
+            lease.worker_id, lease.endpoint, CancelTask(task.task_id, force, recursive, task.attempt, stale)
+        )
         if force:
             self._force(lease, task)
 
     def cancel_stale(self, effect: CancelAttempt) -> None:
         self.cancel(effect.lease, effect.attempt, effect.force, effect.recursive, stale=True)
-
-    def send(self, worker_id: bytes, endpoint: str, message: CancelTask) -> None:
-        link = self._peers.link_to(worker_id, endpoint)
-        if link is not None:
-            link.send(message)
 
     def _force(self, lease: Lease, task: TaskRecord) -> None:
         dispatcher = self._dispatcher

@@ -78,9 +78,7 @@ class TaskCanceller:
         if entry is None or not self._may_be_running(object_id, entry):
             return
         if entry.owner is not None:
-            link = self._peers.link_to(entry.owner, entry.owner_endpoint)
-            if link is not None:
-                link.send(CancelObject(object_id, force, recursive))
+            self._peers.send(entry.owner, entry.owner_endpoint, CancelObject(object_id, force, recursive))
             return
         self.cancel_task(object_id[:TASK_ID_BYTES], force, recursive)
 
@@ -121,7 +119,7 @@ class TaskCanceller:
         """Asks an actor to cancel a call that a crashed owner may have sent. Its successor may have no channel to the
         actor yet."""
         if record is not None and record.state == ActorState.ALIVE:
-            self._attempts.send(record.worker_id, record.endpoint, message)
+            self._peers.send(record.worker_id, record.endpoint, message)
             self._runtime.flush()
 
     def cancel_children(self, parent_id: bytes, attempt: int, force: bool) -> None:
@@ -184,4 +182,4 @@ class TaskCanceller:
         elif calls.link is not None:
             calls.link.flush()
             message = CancelTask(task.task_id, False, recursive, task.attempt)
-            self._attempts.send(calls.worker_id, calls.endpoint, message)
+            self._peers.send(calls.worker_id, calls.endpoint, message)

@@ -308,9 +308,8 @@ class StreamManager:
     def ack_unread(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
         """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
         must be closed, since the cancellation may have reached the worker before the task did."""
-        link = self._peers.link_to(worker_id, endpoint)
-        if link is not None:
-            link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
+        read = DROPPED if close else message.index + 1
+        self._peers.send(worker_id, endpoint, StreamRead(message.task_id, message.attempt, read))
 
     # --- the task ends -----------------------------------------------------------------------------------------------
 
@@ -520,9 +519,7 @@ class StreamManager:
         """Sends the worker any due read progress."""
         keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
         while (read := record.state.next_report(reader_waits, keep_open)) is not None:
-            link = self._peers.link_to(record.worker_id, record.endpoint)
-            if link is not None:
-                link.send(StreamRead(record.task_id, record.state.attempt, read))
+            self._peers.send(record.worker_id, record.endpoint, StreamRead(record.task_id, record.state.attempt, read))
 
     def _has_lost_items_ahead(self, record: StreamRecord) -> bool:
         """Whether a retry has yet to reach items that are lost. Closing it now would cost these another run."""
