@@ -122,10 +122,6 @@ class FollowUsage(StructQuery[NodeUsage]):
     uses_msgpack = True
     node_types: tuple[Launchable, ...]
 
-    @classmethod
-    def answer_type(cls) -> type[NodeUsage]:
-        return NodeUsage
-
 
 class Relay(NodeQuery[Any]):
     """Passes a query to another live node, and returns its answer undecoded."""
@@ -252,19 +248,11 @@ class ListTasks(TaskQuery, StructQuery[NodeTasks]):
     copies: list[Copy] = []
     """If given, here and in the next two queries, a head answers from these copies, and not for its own node."""
 
-    @classmethod
-    def answer_type(cls) -> type[NodeTasks]:
-        return NodeTasks
-
 
 class ListAttempts(StructQuery[list[AttemptRow]]):
     what = "task_attempts"
     task_id: HexId
     copies: list[Copy] = []
-
-    @classmethod
-    def answer_type(cls) -> type[list[AttemptRow]]:
-        return list[AttemptRow]
 
 
 class GetTaskStream(StructQuery["NodeStream"]):
@@ -359,10 +347,6 @@ class OfferJobLogs(StructQuery[dict[str, Ranges]]):
     what = "job_log_offer"
     logs: dict[str, Ranges]
 
-    @classmethod
-    def answer_type(cls) -> type[dict[str, Ranges]]:
-        return dict[str, Ranges]
-
 
 # --- the files that jobs have written (`raylet/runtime_envs/job_folders.py`) ------------------------------------------
 
@@ -386,10 +370,6 @@ class ReadJobFile(StructQuery[tuple[bytes, int, int]]):
     copy: HexId
     path: str
     offset: Position
-
-    @classmethod
-    def answer_type(cls) -> type[tuple[bytes, int, int]]:
-        return tuple[bytes, int, int]
 
 
 class DeleteJobFiles(NodeQuery[None]):

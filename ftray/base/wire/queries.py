@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, ClassVar, Protocol, Self, cast
+from types import get_original_bases
+from typing import Annotated, Any, ClassVar, Protocol, Self, cast, get_args
 
 import msgspec
 
@@ -68,7 +69,10 @@ class NodeQuery[A](TypedQuery[A]):
 
     @classmethod
     def decode_answer(cls, payload: bytes) -> A:
-        return cast(A, decode_json(payload))
+        try:
+            return cast(A, msgspec.json.decode(payload or b"null"))
+        except msgspec.DecodeError:  # The slower decoder also reads infinite numbers and unpaired surrogates.
+            return cast(A, json.loads(payload))
 
 
 class NamedQuery(NodeQuery[Any]):
@@ -92,8 +96,8 @@ class StructQuery[A](NodeQuery[A]):
 
     @classmethod
     def answer_type(cls) -> type[A]:
-        """The class of the answer. This is a method so that it can import a module that few processes need."""
-        raise NotImplementedError
+        """The class of the answer. A query overrides this to import a module that few processes need."""
+        return cast(type[A], get_args(get_original_bases(cls)[-1])[0])
 
     @classmethod
     def encode_answer(cls, answer: A) -> bytes:
@@ -136,13 +140,3 @@ class Handlers:
 
 def tool_query(request: int, query: NodeQuery[Any]) -> ToolQuery:
     return ToolQuery(request, query.what, query.wire_arguments())
-
-
-def decode_json(payload: bytes) -> Any:
-    """Decodes a node's answer, which is None without a payload. Raises ValueError."""
-    if not payload:
-        return None
-    try:
-        return msgspec.json.decode(payload)
-    except msgspec.DecodeError:
-        return json.loads(payload)  # This slower decoder also reads infinite numbers and unpaired surrogates.

@@ -17,8 +17,8 @@ from ftray.base.wire.connector import connect_blocking
 from ftray.base.wire.endpoints import AF_UNIX, parse_endpoint
 from ftray.base.wire.frames import FrameDecoder, encode_frame
 from ftray.base.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_TOOL, ClientHandshake, TokenSource
-from ftray.base.wire.messages import Message, ToolQuery, ToolReply, decode, encode
-from ftray.base.wire.queries import NodeQuery, decode_json
+from ftray.base.wire.messages import Message, ToolReply, decode, encode
+from ftray.base.wire.queries import NamedQuery, NodeQuery, tool_query
 from ftray.base.wire.tls_setting import tls_dir_of
 from ftray.exceptions import FtrayError, ProtocolError, TlsError
 
@@ -84,23 +84,20 @@ class ToolClient:
 
     def ask[A](self, query: NodeQuery[A]) -> A:
         """Sends a query and returns its answer. Raises ToolError, or the constructor's errors."""
-        return query.decode_answer(self._exchange(query.what, query.wire_arguments()))
-
-    def query(self, what: str, **arguments: Any) -> Any:
-        """Like `ask`, for a query that is given by its name on the wire, and whose answer is JSON."""
-        return decode_json(self._exchange(what, arguments))
-
-    def _exchange(self, what: str, arguments: dict[str, Any]) -> bytes:
         self._request += 1
         self._deadline = system.monotonic() + self._timeout_s
         self._socket.settimeout(self._timeout_s)
-        self._socket.sendall(encode_frame(encode(ToolQuery(self._request, what, arguments)), 0))
+        self._socket.sendall(encode_frame(encode(tool_query(self._request, query)), 0))
         while True:
             message, payload = self._next()
             if isinstance(message, ToolReply) and message.request == self._request:
                 if message.error:
                     raise ToolError(message.error, message.code)
-                return bytes(payload)
+                return query.decode_answer(bytes(payload))
+
+    def query(self, what: str, **arguments: Any) -> Any:
+        """Like `ask`, for a query that is given by its name on the wire, and whose answer is JSON."""
+        return self.ask(NamedQuery(what, arguments))
 
     def _next(self) -> tuple[Message, bytes | bytearray]:
         while True:

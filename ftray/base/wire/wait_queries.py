@@ -159,10 +159,6 @@ class FactsWanted(StructQuery[NodeFacts]):
     for_needs: bool = False
     """Whether the facts are for a search for needs. The processes then scan all their tasks."""
 
-    @classmethod
-    def answer_type(cls) -> type[NodeFacts]:
-        return NodeFacts
-
 
 class ProcessFactsWanted(ProcessQuery[ProcessFacts]):
     """A node's query to one of its processes."""
