@@ -203,8 +203,6 @@ class NodeRemoved(Message, tag=109):
 
     node_id: bytes
     why: str
-    successors: dict[bytes, str] = {}
-    """The successors' endpoints."""
     routine: bool = False
     """The node was drained or had no CPUs, so the driver warns only if it lost something."""
     is_spot: bool = False

@@ -230,7 +230,6 @@ class TaskFailed(Message, tag=6):
     types."""
     cancelled: bool = False
     """The task was cancelled and is never retried. No payload. With `absent`, this is not a reply to the task."""
-    yielded: Count = 0
     absent: bool = False
 
 

@@ -202,7 +202,7 @@ class ClientRelay:
         is_requested = KILLED_BY_REQUEST in why
         clients = list(self._clients.by_id.values())
         for client in clients:
-            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit, peer.is_spot, is_requested))
+            client.link.send(NodeRemoved(peer.node_id, why, peer.routine_exit, peer.is_spot, is_requested))
 
         def on_decided() -> None:
             endpoints = self._owners.endpoints()

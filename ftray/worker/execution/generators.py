@@ -123,8 +123,6 @@ class GeneratorRunner:
         receiver.close_callbacks.append(self._on_channel_closed)
         self.active: dict[tuple[bytes, int], GeneratorRun] = {}
         """By task and attempt."""
-        self.yielded: dict[tuple[bytes, int], int] = {}
-        """Items sent by each generator that raised, for its reply."""
         self._flushed_s = 0.0
         self._flush_scheduled = False
 
@@ -285,9 +283,7 @@ class GeneratorRunner:
     def _on_error(self, run: GeneratorRun) -> None:
         message = run.message
         sent = run.window.sent
-        if message.num_returns < 0:
-            self.yielded[message.task_id, message.attempt] = sent
-        elif run.last is not None and (value := run.last.message.value).kind == IN_STORE:
+        if run.last is not None and (value := run.last.message.value).kind == IN_STORE:
             self._objects.abandon((value_id_of(item_id(message.task_id, message.num_returns, sent), value.attempt),))
         run.last = None
 

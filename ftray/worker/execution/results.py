@@ -258,8 +258,6 @@ class ResultWriter:
         BaseException.with_traceback(error, None)  # its class may forbid setting attributes
         work_us = int((system.perf_counter() - started) * 1e6)
         reply = TaskFailed(message.task_id, work_us, exits, mro, cancelled)
-        if message.num_returns < 0:
-            reply.yielded = self._generators.yielded.pop((message.task_id, message.attempt), 0)
         self._replies.send(link, message, reply, payload, held)
         if exits and not state.last_task:
             state.retire("exit_actor was called" if isinstance(error, ActorExit) else "the task called sys.exit")

@@ -166,4 +166,4 @@ def messages_of(call: Call, reply: Reply) -> tuple[list[tuple[Message, bytes]], 
     ]
     if reply.error is None:
         return items, m.TaskReturns(task_id, call.work_us, (), yielded=len(items)), b""
-    return items, m.TaskFailed(task_id, call.work_us, reply.exits, reply.mro, yielded=len(items)), reply.error
+    return items, m.TaskFailed(task_id, call.work_us, reply.exits, reply.mro), reply.error

@@ -16,7 +16,6 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ftray.base.ids import LaterValues, object_id_of
 from ftray.base.wire.store_messages import CopiesKept, CountNodes, KeepCopies, ObjectsMoved
@@ -26,9 +25,6 @@ from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.held_results import Holds
-
-if TYPE_CHECKING:
-    pass
 
 log = logging.getLogger("ftray.worker")
 

@@ -44,7 +44,6 @@ class Recovery:
         self._store = store
         self._logic = logic = runtime.state.reconstruction
         self._run_effects = runtime.run_effects
-        self._history = history
         self._results = RerunResults(runtime.states, logic, runtime.state.tasks.by_id.values())
         self.wants_item = self._results.wants_item
         self.envelopes_for = self._results.envelopes_for
