@@ -30,7 +30,7 @@ class TaskEvents:
     """The last `capacity` events of this worker; 0 keeps none.
 
     A reply appends `(message, work_us, failed, ended, thread)` through `append`, with `ended` from `time.perf_counter`.
-    A wait has the task's id in place of the message, and a fetch of arguments that id in a tuple.
+    A wait, or a fetch of arguments, has its kind and its task's id in place of the message.
     Names and wall-clock times are computed on request.
     """
 
@@ -47,16 +47,18 @@ class TaskEvents:
 
     def record_wait(self, task_id: bytes, started_s: float) -> None:
         """Records a wait in `get` or `wait` since `started_s`, a `time.perf_counter` value."""
-        now = system.perf_counter()
-        self.append(event := (task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
-        self._unsent.append(event)
+        self._record_pause(WAIT, task_id, started_s)
 
     def record_fetch(self, task_id: bytes, started_s: float) -> None:
-        now = system.perf_counter()
         self.fetching_since_s = 0.0
-        if now - started_s >= FETCH_MIN_S:
-            self.append(event := ((task_id,), int((now - started_s) * 1e6), False, now, system.get_ident()))
-            self._unsent.append(event)
+        if system.perf_counter() - started_s >= FETCH_MIN_S:
+            self._record_pause(FETCH, task_id, started_s)
+
+    def _record_pause(self, kind: str, task_id: bytes, started_s: float) -> None:
+        now = system.perf_counter()
+        event = (kind, task_id), int((now - started_s) * 1e6), False, now, system.get_ident()
+        self.append(event)
+        self._unsent.append(event)
 
     def pauses(self, since_s: float) -> list[Pause]:
         """The waits and fetches after a Unix time, also unfinished ones."""
@@ -64,7 +66,7 @@ class TaskEvents:
         origin_s = now_s - system.perf_counter()
         unfinished = ("waiting", self.waiting_since_s), ("fetching", self.fetching_since_s)
         found = [(kind, origin_s + at, now_s, "", "") for kind, at in unfinished if at]
-        ended = [x for x in list(self._ring) if type(x[0]) in (bytes, tuple) and origin_s + x[3] >= since_s]
+        ended = [x for x in list(self._ring) if isinstance(x[0], tuple) and origin_s + x[3] >= since_s]
         return found + [_pause(event, origin_s) for event in ended]
 
     def take_unsent(self) -> list[Pause]:
@@ -78,7 +80,7 @@ class TaskEvents:
 
     def ended_ids(self, limit: int) -> list[bytes]:
         """The tasks that have ended among the newest `limit` events."""
-        return [event[0].task_id for event in list(self._ring)[-limit:] if not isinstance(event[0], bytes | tuple)]
+        return [event[0].task_id for event in list(self._ring)[-limit:] if not isinstance(event[0], tuple)]
 
     def rows(self, limit: int) -> list[dict[str, Any]]:
         """The newest `limit`, oldest first, with times in microseconds since the epoch."""
@@ -86,15 +88,9 @@ class TaskEvents:
         origin_s = system.wall_time() - system.perf_counter()
         rows = []
         for subject, work_us, failed, ended_s, thread in newest:
-            if isinstance(subject, bytes):
-                kind = WAIT
-                name = WAIT
-                task_id = subject
-                attempt = 0
-            elif isinstance(subject, tuple):
-                kind = FETCH
-                name = FETCH
-                task_id = subject[0]
+            if isinstance(subject, tuple):
+                kind, task_id = subject
+                name = kind
                 attempt = 0
             else:
                 kind = TASK
@@ -117,6 +113,11 @@ class TaskEvents:
 
 
 def _pause(event: tuple[Any, ...], origin_s: float) -> Pause:
-    subject, work_us, _, ended_s, _ = event
-    kind, task_id = ("waiting", subject) if type(subject) is bytes else ("fetching", subject[0])
-    return kind, origin_s + ended_s - work_us / 1e6, origin_s + ended_s, "", task_id.hex()
+    (kind, task_id), work_us, _, ended_s, _ = event
+    return (
+        "waiting" if kind == WAIT else "fetching",
+        origin_s + ended_s - work_us / 1e6,
+        origin_s + ended_s,
+        "",
+        task_id.hex(),
+    )
