@@ -81,7 +81,7 @@ class GeneratorRun:
         self.link = link
         self.message = message
         self.window = window
-        self.wake: Callable[[], None] | None = None
+        self.wake: Callable[[], None] = lambda: None
         """Wakes the wait for window space. Safe to call repeatedly."""
         self.handed_off = False
         self.is_compared = True
@@ -277,7 +277,6 @@ class GeneratorRunner:
         return run
 
     def _end(self, run: GeneratorRun) -> None:
-        run.wake = None
         self.active.pop((run.message.task_id, run.message.attempt), None)
 
     def _on_error(self, run: GeneratorRun) -> None:
@@ -401,14 +400,12 @@ class GeneratorRunner:
     def _on_channel_closed(self, link: Link) -> None:
         """Wakes the generators of a closed task channel, which have no reader. Under the channels' lock."""
         for run in tuple(self.active.values()):
-            wake = run.wake
-            if run.link is link and wake is not None:
-                wake()
+            if run.link is link:
+                run.wake()
 
     def _wake_all(self) -> None:
         for run in tuple(self.active.values()):
-            if (wake := run.wake) is not None:
-                wake()
+            run.wake()
 
     def _on_flush_timer(self) -> None:
         """From the loop, under the runtime's lock."""
@@ -422,9 +419,7 @@ class GeneratorRunner:
         run = self.active.get((message.task_id, message.attempt))
         if run is not None:
             run.window.on_report(message.read)
-            wake = run.wake  # not cleared: it may be a newer one by then
-            if wake is not None:
-                wake()
+            run.wake()
 
 
 def yields_returns(message: Push, result: Any) -> bool:

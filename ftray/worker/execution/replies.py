@@ -151,8 +151,7 @@ class ReplySender:
     def _release_late(self, release: Callable[[], None]) -> None:
         """The main thread may be busy or asleep by now, so this sends the reply too."""
         release()
-        with self._channels.lock:
-            self._channels.flush_dirty()
+        self._receiver.flush_channels()
 
     def _send_deferred(self, token: Any) -> None:
         """Queues a reply, and releases the references in it if nobody will read it. Under the runtime's lock."""

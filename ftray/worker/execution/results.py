@@ -175,31 +175,27 @@ class ResultWriter:
         may_be_compared = count > 1 or packed[0].size > limit or message.attempt
         is_compared = may_be_compared and needs_digests
         values: list[Value] = []
-        for index, serialized in enumerate(packed):
-            refs: tuple[Ref, ...] = ()
-            if serialized.refs:
-                refs = kept[index] = tuple(ref.wire() for ref in serialized.refs)
-            if index in sliced:
-                values.append(Value(SLICE, serialized.size))
-            elif serialized.size <= min(limit, frame_bytes) and index < count:
-                data = serialized.to_bytes()
-                frame_bytes -= len(data)
-                parts.append(data)
-                values.append(Value(INLINE, len(data), b"", refs))
-            else:
-                object_id = return_id(message.task_id, index)
-                try:
+        try:
+            for index, serialized in enumerate(packed):
+                refs: tuple[Ref, ...] = ()
+                if serialized.refs:
+                    refs = kept[index] = tuple(ref.wire() for ref in serialized.refs)
+                if index in sliced:
+                    values.append(Value(SLICE, serialized.size))
+                elif serialized.size <= min(limit, frame_bytes) and index < count:
+                    data = serialized.to_bytes()
+                    frame_bytes -= len(data)
+                    parts.append(data)
+                    values.append(Value(INLINE, len(data), b"", refs))
+                else:
+                    object_id = return_id(message.task_id, index)
                     values.append(self._objects.write_result(object_id, serialized, link.peer, message.attempt))
-                except BaseException:
-                    self._abandon(message.task_id, values)
-                    raise
-                values[-1].refs = refs
-        if is_compared:
-            try:
+                    values[-1].refs = refs
+            if is_compared:
                 self._add_digests(message, values, results, packed)
-            except BaseException:
-                self._abandon(message.task_id, values)
-                raise
+        except BaseException:
+            self._abandon(message.task_id, values)
+            raise
         if kept:
             with runtime.lock:
                 runtime.process_releases()
