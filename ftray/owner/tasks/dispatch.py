@@ -43,7 +43,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from ftray.base.bounded import put_bounded
-from ftray.base.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
+from ftray.base.wire.placement import Where
 from ftray.owner.effects import Effects
 from ftray.owner.references.table import Entry
 from ftray.owner.tasks.backpressure import Backpressure
@@ -343,40 +343,35 @@ class TaskDispatcher:
         which holds for all its tasks."""
         return cls.want_max == self.want_max and not cls.group
 
-    def _variant(self, cls: ClassQueue, *key: object) -> ClassQueue:
+    def _variant(self, cls: ClassQueue, heap_bytes: int, *key: object) -> ClassQueue:
         base = cls.family
-        made = self.class_for((base.class_id, cls.heap_bytes, *key), base.resources, base.name, base.retriable)
+        made = self.class_for((base.class_id, heap_bytes, *key), base.resources, base.name, base.retriable)
         made.base = base
         made.environment = base.environment
         made.where = base.where
-        made.heap_bytes = cls.heap_bytes
-        self._join_like(made, base, cls.heap_bytes, *key)
+        made.heap_bytes = heap_bytes
+        if base.siblings is not None:  # Equal variants of siblings are siblings.
+            self._join(made, (base.siblings, heap_bytes, *key), base.siblings.shares_leases)
+        return made
+
+    def _variant_on_same_nodes(self, cls: ClassQueue, heap_bytes: int, *key: object) -> ClassQueue:
+        made = self._variant(cls, heap_bytes, *key)
+        made.prefer = cls.prefer
+        made.spread = cls.spread
+        made.failed_on = cls.failed_on
+        made.full_nodes = cls.full_nodes
         return made
 
     def with_heap(self, cls: ClassQueue, heap_bytes: int) -> ClassQueue:
         """The variant for tasks that are expected to need so much memory."""
         if cls.heap_bytes == heap_bytes or cls.speculative or not self.has_variants(cls):
             return cls
-        base = cls.family
-        key = "heap", heap_bytes, cls.prefer, cls.failed_on, cls.full_nodes
-        made = self.class_for((base.class_id, *key), base.resources, base.name, base.retriable)
-        self._join_like(made, base, *key)
-        made.base = base
-        made.environment = base.environment
-        made.where = base.where
-        made.spread = cls.spread
-        made.heap_bytes = heap_bytes
-        made.prefer = cls.prefer
-        made.failed_on = cls.failed_on
-        made.full_nodes = cls.full_nodes
-        return made
+        return self._variant_on_same_nodes(cls, heap_bytes, "heap", cls.prefer, cls.failed_on, cls.full_nodes)
 
     def away(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
         """The variant for backups of stragglers on this node."""
-        made = self._variant(cls, "away", node_id)
-        where = made.where or Where()
-        rule = LabelRule(NODE_ID_LABELS[0], NOT_IN, (node_id.hex(),))
-        made.where = Where(where.node, where.soft, (*where.hard, rule), where.preferred)
+        made = self._variant(cls, cls.heap_bytes, "away", node_id)
+        made.where = (made.where or Where()).without([node_id.hex()])
         made.speculative = True
         return made
 
@@ -384,7 +379,7 @@ class TaskDispatcher:
         """The variant for tasks whose arguments are mostly on this node."""
         if not self.has_variants(cls) or cls.spread or cls.failed_on or cls.where is not None or cls.prefer == node_id:
             return cls
-        made = self._variant(cls, node_id)
+        made = self._variant(cls, cls.heap_bytes, node_id)
         made.prefer = node_id
         return made
 
@@ -396,7 +391,7 @@ class TaskDispatcher:
         earlier = () if node_id in cls.failed_on else cls.failed_on  # else the others were tried too, or are full
         nodes = (*earlier, node_id)[-FAILED_ON_MAX:]
         # With a pause the variant changes, so that a lease which was granted before it cannot take the task.
-        made = self._variant(cls, "retry", nodes, full_nodes, node_id in cls.family.paused[1])
+        made = self._variant(cls, cls.heap_bytes, "retry", nodes, full_nodes, node_id in cls.family.paused[1])
         made.failed_on = nodes
         made.full_nodes = full_nodes
         return made
@@ -406,11 +401,7 @@ class TaskDispatcher:
         if not self.has_variants(cls) or cls.speculative:
             return
         for task in self._taken(cls.take_out(matches)):
-            task.cls = made = self._variant(cls, "apart", cls.class_id)
-            made.prefer = cls.prefer
-            made.spread = cls.spread
-            made.failed_on = cls.failed_on
-            made.full_nodes = cls.full_nodes
+            task.cls = self._variant_on_same_nodes(cls, cls.heap_bytes, "apart", cls.class_id)
             self.enqueue(task)
         self._report_priority(cls)
         self.lower_demand(cls, at_once=False)
@@ -429,7 +420,7 @@ class TaskDispatcher:
                 return False
         self.take_back(lease, task)
         rounded_ms = int(RUN_STEP ** math.ceil(math.log(run_ms, RUN_STEP))) + 1
-        task.cls = made = self._variant(cls, "run", rounded_ms, cls.failed_on, cls.full_nodes)
+        task.cls = made = self._variant(cls, cls.heap_bytes, "run", rounded_ms, cls.failed_on, cls.full_nodes)
         made.run_ms = rounded_ms
         made.failed_on = cls.failed_on
         made.full_nodes = cls.full_nodes
@@ -468,11 +459,6 @@ class TaskDispatcher:
         threads = max(1, int(cls.resources.get("CPU", 0)))  # A worker's libraries keep their number of threads.
         key = cls.retriable, cls.environment, cls.spread, cls.where, threads, *sorted(cls.resources)
         self._join(cls, key, shares_leases)
-
-    def _join_like(self, variant: ClassQueue, base: ClassQueue, *key: object) -> None:
-        """Equal variants of siblings are siblings."""
-        if base.siblings is not None:
-            self._join(variant, (base.siblings, *key), base.siblings.shares_leases)
 
     def _join(self, cls: ClassQueue, key: object, shares_leases: bool) -> None:
         if cls.siblings is None:
@@ -1018,9 +1004,7 @@ class TaskDispatcher:
         self.leases.pop(lease.lease_id, None)
         lease.cls.leases.pop(lease.lease_id, None)
         if lease.has_free_slot:
-            lease.has_free_slot = False
-            if lease in lease.cls.room:
-                lease.cls.room.remove(lease)
+            self._mark_full(lease)
 
     def lost(self, lease: Lease) -> list[TaskRecord]:
         """The worker died. Returns its unfinished tasks, oldest first, marked solo unless it was killed on purpose. The

@@ -431,7 +431,7 @@ class ActorSubmitter:
             self._on_finished(task, calls.site, message.work_us)  # type: ignore[attr-defined]
             self._tasks.done(task, payload)
         elif isinstance(message, TaskReturns):
-            if task.num_returns < 0 and self._tasks.is_cut_off(task) and self._retry_cut_off(calls, task, message):
+            if task.num_returns < 0 and self._streams.is_cut_off(task) and self._retry_cut_off(calls, task, message):
                 return
             if not task.cancelled:
                 self._on_finished(task, calls.site, message.work_us)

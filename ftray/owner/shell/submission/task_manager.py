@@ -245,10 +245,6 @@ class TaskManager:
             task.last_run = (lease, work_us)
         return task
 
-    def is_cut_off(self, task: TaskRecord) -> bool:
-        """Whether a generator has returned because it was closed for a retry."""
-        return self._streams.is_cut_off(task)
-
     def finish(self, task: TaskRecord, message: TaskReturns, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Records a task's returns, takes over the references in them, and releases its arguments."""
         stored = [value for value in message.returns if value.kind == kinds.IN_STORE]
