@@ -287,7 +287,8 @@ _indices = list(RETURN_INDEX)
 def return_ids(task_id: bytes, count: int) -> list[bytes]:
     """The object ids of the first `count` returns of a task."""
     if count > len(_indices):
-        _indices.extend(index.to_bytes(4, "little") for index in range(len(_indices), count))
+        # One assignment, since another thread may be growing the list too.
+        _indices[:count] = [index.to_bytes(4, "little") for index in range(count)]
     return [task_id + index for index in _indices[:count]]
 
 
