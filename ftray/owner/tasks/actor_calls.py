@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import chain, repeat
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from ftray.base.fatal_work import Loss
 from ftray.owner.tasks.records import TaskRecord
@@ -71,14 +71,11 @@ class Charges(Struct, eq=False):
     """Whether it is known which calls had started, or why the process ended. Until then none goes to another one."""
 
 
-class Lane:
+class Lane(Struct, eq=False):
     """The calls of one concurrency group."""
 
-    __slots__ = ("inflight", "queue")
-
-    def __init__(self) -> None:
-        self.queue: deque[TaskRecord] = deque()
-        self.inflight = 0
+    queue: deque[TaskRecord] = field(default_factory=deque)
+    inflight: int = 0
 
 
 class ActorCalls:

@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from math import inf
 
+from msgspec import Struct
+
 from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
 
@@ -25,14 +27,11 @@ LATE_MS = 50.0
 GRACE_MS = 250.0
 
 
-class _Clock:
-    __slots__ = ("attempt", "due_ms", "graced", "task_id")
-
-    def __init__(self, task: TaskRecord, due_ms: float) -> None:
-        self.task_id = task.task_id
-        self.attempt = task.attempt
-        self.due_ms = due_ms
-        self.graced = False
+class _Clock(Struct):
+    task_id: bytes
+    attempt: int
+    due_ms: float
+    graced: bool = False
 
 
 class Deadlines:
@@ -43,7 +42,9 @@ class Deadlines:
 
     def on_pushed(self, lease: Lease, task: TaskRecord, now_ms: float) -> float:
         """Returns when the attempt expires unless its worker reports."""
-        clock = self._clocks[lease] = _Clock(task, now_ms + max(task.options.timeout_s * 1000.0, PICKUP_MS))
+        clock = self._clocks[lease] = _Clock(
+            task.task_id, task.attempt, now_ms + max(task.options.timeout_s * 1000.0, PICKUP_MS)
+        )
         return clock.due_ms
 
     def on_clock(self, lease: Lease, task_id: bytes, ran_ms: float, running: bool, now_ms: float) -> float:
@@ -52,12 +53,14 @@ class Deadlines:
         if task is None or not running:
             self._clocks.pop(lease, None)
             return inf
-        clock = self._clocks[lease] = _Clock(task, now_ms + task.options.timeout_s * 1000.0 - ran_ms)
+        clock = self._clocks[lease] = _Clock(
+            task.task_id, task.attempt, now_ms + task.options.timeout_s * 1000.0 - ran_ms
+        )
         return clock.due_ms
 
     def postpone(self, lease: Lease, task: TaskRecord, until_ms: float) -> None:
         """Has an attempt that has expired do so again."""
-        self._clocks[lease] = _Clock(task, until_ms)
+        self._clocks[lease] = _Clock(task.task_id, task.attempt, until_ms)
 
     def expired(self, now_ms: float) -> list[tuple[Lease, TaskRecord]]:
         """Removes and returns the attempts whose time is up."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from ftray.base.bounded import put_bounded
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
@@ -38,14 +38,11 @@ class _Sample(Struct, eq=False):
     is_killed: bool = False
 
 
-class _History:
-    __slots__ = ("done_counts", "is_retriable", "samples")
-
-    def __init__(self) -> None:
-        self.samples: deque[_Sample] = deque(maxlen=SAMPLES)
-        self.done_counts: dict[int, int] = {}
-        """How many of each lease's finished tasks have been counted as small."""
-        self.is_retriable = True
+class _History(Struct, eq=False):
+    samples: deque[_Sample] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    done_counts: dict[int, int] = {}
+    """How many of each lease's finished tasks have been counted as small."""
+    is_retriable: bool = True
 
     @property
     def largest_bytes(self) -> int:

@@ -30,6 +30,8 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 from ftray.base import system
 from ftray.base.ids import value_id_of
 from ftray.base.serialization.codec import Serialized, deserialize, serialize
@@ -73,20 +75,17 @@ class _PackedItem(NamedTuple):
     """The references in the value, which stay alive until they are handed off."""
 
 
-class GeneratorRun:
-    __slots__ = ("handed_off", "is_compared", "last", "link", "message", "paused", "wake", "window")
-
-    def __init__(self, link: Link, message: Push, window: Window, paused: Container[bytes]) -> None:
-        self.paused = paused
-        self.link = link
-        self.message = message
-        self.window = window
-        self.wake: Callable[[], None] = lambda: None
-        """Wakes the wait for window space. Safe to call repeatedly."""
-        self.handed_off = False
-        self.is_compared = True
-        self.last: _PackedItem | None = None
-        """The last of a fixed number of returns, until the generator ends."""
+class GeneratorRun(Struct, eq=False):
+    link: Link
+    message: Push
+    window: Window
+    paused: Container[bytes]
+    is_compared: bool
+    wake: Callable[[], None] = lambda: None
+    """Wakes the wait for window space. Safe to call repeatedly."""
+    handed_off: bool = False
+    last: _PackedItem | None = None
+    """The last of a fixed number of returns, until the generator ends."""
 
     @property
     def may_resume(self) -> bool:
@@ -271,8 +270,7 @@ class GeneratorRunner:
             window = Window(message.num_returns + 1, 0, sys.maxsize)
         else:
             window = Window(message.ahead_max or limit, limit, config.generator_ahead_bytes_max)
-        run = GeneratorRun(link, message, window, self._paused)
-        run.is_compared = self._objects.compares_attempts(message)
+        run = GeneratorRun(link, message, window, self._paused, self._objects.compares_attempts(message))
         self.active[message.task_id, message.attempt] = run
         return run
 

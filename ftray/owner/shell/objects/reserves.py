@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import Struct
+
 from ftray.store.allocator import PAGE_BYTES
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 
@@ -28,17 +30,14 @@ LOAN_OBJECT_BYTES_MAX: Final = 4 << 20
 LOAN_OBJECTS_MIN: Final = 2
 
 
-class Pin:
+class Pin(Struct, gc=False, eq=False):
     """An object of the arena that this process may read."""
 
-    __slots__ = ("held", "offset", "size", "views")
-
-    def __init__(self, offset: int, size: int) -> None:
-        self.offset = offset
-        self.size = size
-        self.views = 0
-        self.held = True
-        """The entry holds the pin, even without views."""
+    offset: int
+    size: int
+    views: int = 0
+    held: bool = True
+    """The entry holds the pin, even without views."""
 
 
 class IdlePins:

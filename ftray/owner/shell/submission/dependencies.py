@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from msgspec import Struct
+
 from ftray.base.serialization.codec import ALIGNMENT_BYTES, PACKED
 from ftray.base.serialization.errors import error_payload
 from ftray.base.serialization.pointers import head_of, is_pointer, place_in, pointer
@@ -40,15 +42,12 @@ OnResolved = Callable[[TaskRecord, Entry | None], None]
 failed."""
 
 
-class DependencyWaiter:
+class DependencyWaiter(Struct, eq=False):
     """Counts down a task's dependencies. A failed one ends the wait."""
 
-    __slots__ = ("on_resolved", "resolver", "task")
-
-    def __init__(self, resolver: DependencyResolver, task: TaskRecord, on_resolved: OnResolved) -> None:
-        self.resolver = resolver
-        self.task = task
-        self.on_resolved = on_resolved
+    resolver: DependencyResolver
+    task: TaskRecord
+    on_resolved: OnResolved
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
         task = self.task
