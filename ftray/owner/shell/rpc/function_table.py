@@ -23,7 +23,7 @@ from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.base.serialization.package_versions import trailer_of
 from ftray.base.wire.peer_messages import PeerQuery
-from ftray.exceptions import FtrayError, ProtocolError
+from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import HoldKey, JobKvPut, ReleaseKeys
 from ftray.gcs.state.namespaces import FUNCTIONS, JOB_KEYS
 from ftray.gcs.state.tables import Code, kv_key
@@ -68,8 +68,7 @@ class GetFunction(PeerQuery):
     """From a worker to its task's submitter, which replies with the serialized function if it still has it."""
 
     what = "function"
-    id: str
-    """In hex."""
+    function_id: bytes
 
 
 class RecentExports:
@@ -288,7 +287,7 @@ class FunctionTable:
             with runtime.lock:
                 line = self._peers.link_to(submitter.worker_id, submitter.endpoint)
                 if line is not None:
-                    self._peers.ask(line, GetFunction(function_id.hex()), lambda data: received(data) if data else None)
+                    self._peers.ask(line, GetFunction(function_id), lambda data: received(data) if data else None)
                     runtime.reactor.flush_dirty()
         self._gcs.wait(answer, "fetching a function that has not run here yet")
         data: bytes | None = answer.message
@@ -316,8 +315,4 @@ class FunctionTable:
         return interruptible(function), max(len(data), CODE_BYTES_MIN)
 
     def _on_query(self, peer: PeerHello, query: GetFunction, reply: Reply) -> None:
-        try:
-            function_id = bytes.fromhex(query.id)
-        except ValueError:
-            raise ProtocolError(f"{query.id!r:.100} is not the id of a function") from None
-        reply(self.recent.get(function_id))
+        reply(self.recent.get(query.function_id))

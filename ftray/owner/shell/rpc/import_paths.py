@@ -204,13 +204,13 @@ def unstamped(data: bytes) -> bytes:
 
 
 class GetImportPaths(PeerQuery):
-    """From a worker to its driver. The reply is a JSON object, with the paths under `what`."""
+    """From a worker to its driver. The reply is a JSON list of the paths."""
 
     what = "import paths"
 
 
 def on_query(peer: PeerHello, query: GetImportPaths, reply: Reply) -> None:
-    reply(msgspec.json.encode({query.what: present()}))
+    reply(msgspec.json.encode(present()))
 
 
 class JobFinder:
@@ -261,8 +261,7 @@ class JobFinder:
             return None
         if answer.message is None:
             return None
-        paths: list[str] = msgspec.json.decode(answer.message)[GetImportPaths.what]
-        return paths
+        return msgspec.json.decode(answer.message, type=list[str])
 
 
 def install(runtime: Runtime, peers: Peers) -> None:
