@@ -30,7 +30,7 @@ from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.runtime.waiting import Waiter, block
+from ftray.owner.shell.runtime.waiting import Waiter, block, time_left
 from ftray.worker.execution.attempt_reports import AttemptReports
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
@@ -96,7 +96,7 @@ class CpuRelease:
         self.release(awaited)
         started_s = system.perf_counter()
         try:
-            return block(runtime.reactor, waiter, _left(deadline))
+            return block(runtime.reactor, waiter, time_left(deadline))
         finally:
             self.reacquire(runtime.context().task_id, started_s)
 
@@ -177,7 +177,7 @@ class CpuRelease:
                 return AWAITS_ANYTHING if waiter.remaining > 0 else None
             runtime.flush()
         try:
-            block(runtime.reactor, probe, _left(deadline))
+            block(runtime.reactor, probe, time_left(deadline))
         finally:
             with runtime.lock:
                 for number in probe.pings:
@@ -196,7 +196,3 @@ class CpuRelease:
                 probe.awaited = AWAITS_RUNNING
             if probe.unfinished:
                 wake(probe.lock)
-
-
-def _left(deadline: float | None) -> float | None:
-    return None if deadline is None else max(0.0, deadline - system.monotonic())

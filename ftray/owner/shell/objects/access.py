@@ -67,7 +67,7 @@ from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
+from ftray.owner.shell.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block, time_left
 
 if TYPE_CHECKING:
     from ftray.owner.shell.objects.list_watch import ListWatch
@@ -542,7 +542,7 @@ class ObjectAccess(StoreClient):
                 return False
             self.uses.on_seen(object_ids)
         if self.uses.unheld:
-            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
+            left = time_left(deadline, READ_TIMEOUT_MIN_S)
             if not self.runtime.wait_if_held_back(partial(self.runtime.features.holds_back_use, object_ids), left):
                 raise GetTimeoutError(
                     "the objects are ready, but their use was not recorded on another node in time, as a recovery of "
@@ -580,11 +580,11 @@ class ObjectAccess(StoreClient):
                 raise self.error_of(entry)
         if stored:
             ids = [refs[index]._id for index in stored]
-            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
+            left = time_left(deadline, READ_TIMEOUT_MIN_S)
             for index, value in zip(stored, self.load_stored(ids, left), strict=True):
                 values[index] = value
         if pointers:
-            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
+            left = time_left(deadline, READ_TIMEOUT_MIN_S)
             for index, value in zip(pointers, self.load_pointers(list(pointers.values()), left), strict=True):
                 values[index] = value
         return values

@@ -21,7 +21,7 @@ from ftray.exceptions import GetTimeoutError, ObjectLostError
 from ftray.owner.references.objects import FAILED, location_of
 from ftray.owner.shell.objects.store_client import UnreadableError
 from ftray.owner.shell.rpc.raylet_client import RayletClient
-from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.shell.runtime.waiting import Answer, block, time_left
 from ftray.store.containers import read_pinned
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class SliceRead:
         runtime = self._runtime
         assert arena is not None
         ask = partial(m.PinObjects, object_ids=object_ids, in_place=True)
-        pinned: m.ObjectsPinned = self._raylet.ask(ask, _left(deadline_s))
+        pinned: m.ObjectsPinned = self._raylet.ask(ask, time_left(deadline_s))
         try:
             found = read_pinned(arena.fd, wanted, pinned.places, pinned.files, pinned.lost)
             runtime.check_open()  # Otherwise the node may have reused the memory during the read.
@@ -121,7 +121,7 @@ class SliceRead:
             self._keep(wanted, found.slices)
 
     def _take_answer(self, wanted: Wanted, answer: Answer, deadline_s: float | None) -> None:
-        if not block(self._runtime.reactor, answer.waiter, _left(deadline_s)):
+        if not block(self._runtime.reactor, answer.waiter, time_left(deadline_s)):
             self._runtime.check_open()
             raise GetTimeoutError(f"{len(wanted)} of the objects are ready, but their node has not sent them in time")
         self._runtime.check_open()
@@ -163,7 +163,3 @@ def _batches(slices: list[Slice], containers_max: int = m.SLICES_MAX) -> Iterato
             size = 0
     if batch:
         yield {x: tuple(indexes) for x, indexes in batch.items()}
-
-
-def _left(deadline_s: float | None) -> float | None:
-    return None if deadline_s is None else max(0.0, deadline_s - system.monotonic())

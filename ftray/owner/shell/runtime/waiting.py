@@ -139,6 +139,11 @@ class SignalPending(BaseException):
     """Makes the main thread give up the reader's place, so that a deferred signal handler can wait for replies too."""
 
 
+def time_left(deadline_s: float | None, least_s: float = 0.0) -> float | None:
+    """The timeout of a wait that ends at this time of `system.monotonic`, or never."""
+    return None if deadline_s is None else max(least_s, deadline_s - system.monotonic())
+
+
 def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     """The one place where a waiting user thread can be interrupted (`interrupts.py` knows it by its code object)."""
     events = reactor.busy_poller.spin()
