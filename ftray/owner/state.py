@@ -26,7 +26,6 @@ from ftray.owner.tasks.table import TaskTable
 class OwnerState:
     def __init__(self, config: Config, references: ReferenceTable, features: Feature) -> None:
         entries = references.entries
-        self.references = references
         self.effects = references.effects
         self.objects = ObjectTable(entries)
         self.tasks = TaskTable()

@@ -37,7 +37,7 @@ def test_each_effect_has_a_handler(owner):
 
 def test_all_parts_of_the_state_share_one_queue(owner):
     state = owner.runtime.state
-    assert state.effects is state.references.effects is state.dispatcher.effects is state.reconstruction.effects
+    assert state.effects is owner.runtime.table.effects is state.dispatcher.effects is state.reconstruction.effects
 
 
 def test_effects_run_in_order_and_only_abandon_runs_inside_another(owner):

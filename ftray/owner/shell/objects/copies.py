@@ -61,7 +61,6 @@ class ObjectCopies:
         self._send_frees = send_frees
         self._runtime = runtime
         self._raylet = raylet
-        self._reconstruction = runtime.state.reconstruction
         self.kept: dict[bytes, Kept] = {}
         """The declared copies, by value id."""
         self.later_values = LaterValues()
@@ -223,7 +222,7 @@ class ObjectCopies:
     def _follow(self, object_id: bytes, kept: Kept) -> None:
         """Sends readers to another copy if the one that they know is gone."""
         location = self._runtime.states.location(object_id)
-        recovery = self._reconstruction
+        recovery = self._runtime.state.reconstruction
         if location is not None and kept.nodes and location.node_id not in kept.nodes:
             node_id = min(kept.nodes, key=recovery.suspects.__contains__)
             self._runtime.states.relocate(object_id, self._runtime.entries[object_id], node_id)

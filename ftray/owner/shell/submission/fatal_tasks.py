@@ -63,7 +63,6 @@ class FatalTasks:
         self._runtime = runtime
         self._gcs = gcs
         self._dispatcher = runtime.state.dispatcher
-        self._retries = runtime.state.retries
         self._tasks = tasks
         self._deaths = runtime.state.node_deaths
         self._candidates: dict[TaskRecord, _Candidate] = {}
@@ -167,7 +166,7 @@ class FatalTasks:
     def _retry(self, task: TaskRecord) -> None:
         if self._runtime.closed or not self._tasks.resume(task):
             return
-        if self._retries.on_node_lost([task]):  # It is a generator whose reader has left meanwhile.
+        if self._runtime.state.retries.on_node_lost([task]):  # It is a generator whose reader has left meanwhile.
             self._tasks.fail(task, WorkerCrashedError(f"the node that ran {task.function.name} was lost"))
         self._runtime.dispatch()
         self._runtime.tick_soon()

@@ -85,7 +85,6 @@ class GarbageCollector:
         self._runtime = runtime
         self._raylet = raylet
         self._objects = objects
-        self._dispatcher = runtime.state.dispatcher
         self._actors = actors
         self._groups = groups
         self._waits = Waits()
@@ -103,7 +102,7 @@ class GarbageCollector:
         if now_ms < self._check_ms or not self._is_enabled():
             return
         self._check_ms = now_ms + CHECK_MS
-        dispatcher = self._dispatcher
+        dispatcher = self._runtime.state.dispatcher
         samples = {}
         for cls in dispatcher.by_id.values():
             if cls.queue and cls.want > len(cls.leases):

@@ -67,7 +67,6 @@ class StreamManager:
         self._objects = objects
         self._borrowing = borrowing
         self._peers = peers
-        self._callbacks = objects.callbacks
         self._reconstruction = runtime.state.reconstruction
         self._uses = self._reconstruction.uses
         self._recovery = recovery
@@ -447,7 +446,7 @@ class StreamManager:
         """Passes the items to a thread that builds the list of their references."""
         unread = record.state.leave()  # the thread takes over their holds
         ids = [record.item_id(index) for index in unread]
-        self._callbacks.submit(partial(self._make_list, record, ids))
+        self._objects.callbacks.submit(partial(self._make_list, record, ids))
         self._runtime.run_effects()
 
     def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:

@@ -40,7 +40,6 @@ class TaskTimeouts:
         self._runtime = runtime
         self._raylet = raylet
         self._dispatcher = runtime.state.dispatcher
-        self._retries = runtime.state.retries
         self._tasks = tasks
         self._reconstruction = runtime.state.reconstruction
         self._results = results
@@ -102,7 +101,7 @@ class TaskTimeouts:
             )
         )
         history.on_interrupted([task], fault, lease.node_id)
-        if not self._retries.on_crash(lease, task, runtime.reactor.now_ms()):
+        if not self._runtime.state.retries.on_crash(lease, task, runtime.reactor.now_ms()):
             attempts = task.attempt + 1 - task.unstarted
             error = TaskTimeoutError(task.task_id.hex(), function.name, task.options.timeout_s, attempts, where)
             self._tasks.fail(task, error)

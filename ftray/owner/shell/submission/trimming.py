@@ -26,7 +26,6 @@ class ContainerTrimming:
         self._runtime = runtime
         self._raylet = raylet
         self._copies = copies
-        self._tasks = runtime.state.tasks
         self._reconstruction = runtime.state.reconstruction
         self.containers = containers
         self._review_ms = -inf
@@ -44,7 +43,7 @@ class ContainerTrimming:
         self.tick()
         if self.containers.known:
             finished = (each.task for each in self._reconstruction.lineage.tasks.values())
-            self._request(self.containers.incomplete((*self._tasks.by_id.values(), *finished)))
+            self._request(self.containers.incomplete((*self._runtime.state.tasks.by_id.values(), *finished)))
 
     def _inherit(self) -> None:
         """Finds the containers of this process's predecessor, which may have trimmed any of them."""
