@@ -32,7 +32,7 @@ from ftray.autoscaler.scaler import Scaler, launch_of, launchable
 from ftray.autoscaler.status import Decision
 from ftray.autoscaler.survey import survey
 from ftray.base import system
-from ftray.base.wire.reactor import Timer
+from ftray.base.wire.reactor import Alarm, Timer
 from ftray.exceptions import FtrayError
 from ftray.gcs.history.events import Event, clip
 from ftray.gcs.leader import Leader
@@ -42,7 +42,6 @@ from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, NodeRecord, Result, Table, kv_key
-from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
@@ -81,7 +80,7 @@ class AutoscalerService:
         self._reactor = server.reactor
         self._replica = server.replica
         self._nodes = NodeLinks(self._reactor, info, self._step_soon)
-        self._step_later = Debounced(self._reactor, self._guarded(self._step)).schedule
+        self._step_later = Alarm(self._reactor, self._guarded(self._step)).set
         self._timer: Timer | None = None
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_MAX)
         self._request = ResourceRequest()

@@ -25,7 +25,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.base.backoff import Backoff
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.preload.libraries import UNSAFE, large_packages, package_of
 from ftray.runtime_env import PRELOAD_MAX
 

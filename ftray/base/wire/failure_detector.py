@@ -29,7 +29,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from ftray.base.backoff import Backoff
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 
 DEAD_MAX = 100_000
 """How many deaths are remembered. A forgotten one is discovered again on demand."""

@@ -142,8 +142,8 @@ class Alarm:
         self._timer: Timer | None = None
         self._due_ms = inf
 
-    def set(self, delay_ms: float) -> None:
-        """Does nothing if the alarm is set already."""
+    def set(self, delay_ms: float = 0) -> None:
+        """Does nothing if the alarm is set already. Without a delay, it rings at the end of this loop iteration."""
         if self._timer is None:
             self._timer = self._reactor.call_later(delay_ms, self._ring)
 

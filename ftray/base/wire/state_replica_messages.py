@@ -61,8 +61,6 @@ class StateFound(Message, tag=234):
     serial: int = 0
     number: int = 0
     problem: str = ""
-    may_recover: bool = False
-    """The copy may be intact, although this replica cannot read it."""
 
 
 class WriteState(Message, tag=235):

@@ -40,7 +40,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.owner.effects import Effect, Effects
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.types import (

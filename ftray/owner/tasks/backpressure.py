@@ -29,8 +29,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from ftray.base.bounded import put_bounded
 from ftray.base.config import Config
+from ftray.base.dicts import put_bounded
 from ftray.base.holds import Hold, StallTimeout
 from ftray.base.ids import task_id_of
 from ftray.owner.effects import Effects

@@ -42,7 +42,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.placement import Where
 from ftray.owner.effects import Effects
 from ftray.owner.references.table import Entry

@@ -19,7 +19,7 @@ from collections import deque
 
 from msgspec import Struct, field
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo
 

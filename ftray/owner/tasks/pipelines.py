@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.holds import Stall
 from ftray.base.ids import return_id
 from ftray.owner.references.table import Entry

@@ -1,10 +1,10 @@
-"""The ways in which components trigger work: by events, after a delay, and periodically."""
+"""The ways in which components trigger work: by events, and periodically."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 
 
 class Event[**P]:
@@ -25,25 +25,6 @@ class Event[**P]:
             subscriber(*args, **kwargs)
 
 
-class Debounced:
-    """Runs `action` once for all the calls of `schedule` that precede it."""
-
-    def __init__(self, reactor: Reactor, action: Callable[[], None]) -> None:
-        self._reactor = reactor
-        self._action = action
-        self._due = False
-
-    def schedule(self, delay_ms: float = 0) -> None:
-        """Without a delay, the action runs at the end of this loop iteration."""
-        if not self._due:
-            self._due = True
-            self._reactor.call_later(delay_ms, self._run)
-
-    def _run(self) -> None:
-        self._due = False
-        self._action()
-
-
 class Periodic:
     """Runs `action` after each period, for as long as `needed()`: an idle node must not wake up. It uses the reactor's
     timers, because a task that sleeps costs two passes through trio's scheduler each time."""
@@ -51,15 +32,15 @@ class Periodic:
     def __init__(self, reactor: Reactor, action: Callable[[], None], needed: Callable[[], object]) -> None:
         self._action = action
         self._needed = needed
-        self._timer = Debounced(reactor, self._run)
+        self._timer = Alarm(reactor, self._run)
         self._period_ms = 0.0
 
     def start(self, period_ms: float) -> None:
         """Idempotent. Call it under the reactor's lock."""
         self._period_ms = period_ms
-        self._timer.schedule(period_ms)
+        self._timer.set(period_ms)
 
     def _run(self) -> None:
         if self._needed():
-            self._timer.schedule(self._period_ms)
+            self._timer.set(self._period_ms)
             self._action()

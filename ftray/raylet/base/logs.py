@@ -32,9 +32,9 @@ import msgspec
 
 from ftray.base import system
 from ftray.base.wire.messages import LogLines
-from ftray.base.wire.reactor import Reactor, Timer
+from ftray.base.wire.reactor import Alarm, Reactor, Timer
 from ftray.raylet.base.clients import ClientLink
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.log_files import EndedLogs, RotatedFile
 
 READ_BYTES = 65536
@@ -196,8 +196,8 @@ class LogHub:
         self.warning: list[str] = []
         """A lasting problem of the node, for drivers that connect later."""
         self.on_written: Event[[RotatedFile, bytes]] = Event()
-        self._flush_later = Debounced(reactor, self._flush)
-        self._report_dropped = Debounced(reactor, self._flush)
+        self._flush_later = Alarm(reactor, self._flush)
+        self._report_dropped = Alarm(reactor, self._flush)
 
     # --- drivers -----------------------------------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class LogHub:
         if outlet is None:
             return
         outlet.lines.append(line)
-        self._flush_later.schedule()  # to batch the lines of this iteration
+        self._flush_later.set()  # to batch the lines of this iteration
 
     def _flush(self) -> None:
         for outlet in self._outlets.values():
@@ -237,7 +237,7 @@ class LogHub:
                 outlet.dropped = 0
             outlet.lines = []
             if outlet.dropped:  # even if no more lines follow
-                self._report_dropped.schedule(DROPPED_REPORT_MS)
+                self._report_dropped.set(DROPPED_REPORT_MS)
 
     def send_last_output(
         self, job_id: bytes, link: ClientLink, workers: Iterable[WorkerLogs], detached: Iterable[WorkerLogs] = ()

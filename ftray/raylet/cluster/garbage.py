@@ -17,13 +17,12 @@ from math import inf
 
 from ftray.base.backoff import Backoff
 from ftray.base.wire.messages import CollectGarbage
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import GARBAGE_REQUESTS
 from ftray.gcs.state.tables import Change, Table, kv_key
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced
 
 PAUSE_MS = 1_000.0
 STUCK_MS = 200.0
@@ -43,13 +42,13 @@ class _Requests:
         self._key = b"space" if space else b"resources"
         self._told_ms = self._heard_ms = -inf
         self._publishes = self._writing = False
-        self._timer = Debounced(reactor, self._tell)
+        self._timer = Alarm(reactor, self._tell)
         gcs.watch((Table.KV,), (kv_key(GARBAGE_REQUESTS, self._key),), self._on_change)
 
     def add(self) -> None:
         now_ms = self._reactor.now_ms()
         self._publishes = now_ms >= self._heard_ms + PAUSE_MS
-        self._timer.schedule(max(0.0, self._told_ms + PAUSE_MS - now_ms))
+        self._timer.set(max(0.0, self._told_ms + PAUSE_MS - now_ms))
 
     def _on_change(self, change: Change) -> None:
         if change.record is not None and not self._writing:

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from msgspec.structs import replace
 
 from ftray.base.wire.node_messages import GetNodeLoad, NodeLoad
-from ftray.base.wire.reactor import Link, Reactor
-from ftray.raylet.base.events import Debounced, Event, Periodic
+from ftray.base.wire.reactor import Alarm, Link, Reactor
+from ftray.raylet.base.events import Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
@@ -41,7 +41,7 @@ class LoadReports:
         self._peers = peers
         self.on_received: Event[[bytes, NodeLoad]] = Event()
         self.queries = PeerQueries(reactor, always_answered=True)
-        self._send_later = Debounced(reactor, self.send)
+        self._send_later = Alarm(reactor, self.send)
         self._sent: NodeLoad | None = None
         self._heartbeats = Periodic(reactor, lambda: self.send(True), lambda: self._links and not status.stopping)
 
@@ -76,7 +76,7 @@ class LoadReports:
         if self._links:
             names = len(self._sent.total) if self._sent is not None else 0
             slower = max(1.0, len(self._links) / NODES_AT_ONCE) * max(1.0, names / NAMES_AT_ONCE)
-            self._send_later.schedule(min(BATCH_MS * slower, PERIOD_MS))
+            self._send_later.set(min(BATCH_MS * slower, PERIOD_MS))
 
     def send(self, heartbeat: bool = False) -> None:
         """Sends the load to the linked nodes, if it has changed or as a heartbeat."""

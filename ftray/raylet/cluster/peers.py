@@ -37,14 +37,14 @@ from ftray.base.wire.handshake import ROLE_RAYLET
 from ftray.base.wire.messages import Message, encode
 from ftray.base.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
 from ftray.base.wire.placement import is_driver_node
-from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.reactor import Alarm, Link, Reactor
 from ftray.base.wire.resend_buffer import ResendBuffer
 from ftray.base.wire.router import Router
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.events import Debounced, Event, Periodic
+from ftray.raylet.base.events import Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.store.copy_placement import Domains
 
@@ -172,7 +172,7 @@ class PeerNodes:
         """The ids of the nodes among which this one chooses its neighbours, in order."""
         self._neighbours: list[bytes] | None = None
         """None while they are out of date."""
-        self._link_neighbours_soon = Debounced(reactor, self._link_neighbours).schedule
+        self._link_neighbours_soon = Alarm(reactor, self._link_neighbours).set
         self._sequence = 0
         self._checks = Periodic(reactor, self._check, lambda: self.alive and not status.stopping)
 

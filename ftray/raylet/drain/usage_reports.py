@@ -17,10 +17,9 @@ import msgspec
 
 from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.base.wire.process_queries import GetIdleness
-from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.reactor import Alarm, Link, Reactor
 from ftray.base.wire.usage import Launchable, NodeUsage, Resting
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
@@ -81,7 +80,7 @@ class UsageReports:
         self._answers: dict[bytes, _Idleness] = {}
         """The last answers of the actors, by worker."""
         self._resting: Resting | None = None
-        self._send_soon = Debounced(reactor, self._send).schedule
+        self._send_soon = Alarm(reactor, self._send).set
         self.launchable: tuple[Launchable, ...] = ()
         """The node types of the cluster's autoscaler."""
 

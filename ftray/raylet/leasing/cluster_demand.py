@@ -31,14 +31,14 @@ from ftray.base.wire.messages import (
     encode,
 )
 from ftray.base.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.base.wire.store_messages import RemoteLocation
 from ftray.base.wire.usage import ClassUsage, Launchable
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.far_nodes import FarNodes
@@ -102,7 +102,7 @@ class ClusterDemand:
         """Demand or leases may have changed."""
         self._reactor = reactor
         self._search = NodeSearch(gcs, peers, far, self._demands)
-        self._review_later = Debounced(reactor, self._review).schedule
+        self._review_later = Alarm(reactor, self._review).set
         self._next_division_ms = 0.0
         self._unreported: set[bytes] = set()
         """Nodes whose first report on a new link is awaited, and with it their demand."""

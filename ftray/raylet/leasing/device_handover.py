@@ -20,9 +20,9 @@ import msgspec
 from ftray.base import system
 from ftray.base.holds import Stall, StallTimeout
 from ftray.base.wire.messages import DEVICES_WANTED, ExitWorker
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.scheduling.device_holders import DeviceHolders, Holder, Stage
 from ftray.raylet.scheduling.leases import DemandRow, LeaseRow, LeaseScheduler
 from ftray.raylet.scheduling.needs import Need, Supply, blocked_resource, names_in
@@ -87,8 +87,8 @@ class DeviceHandover:
         """The id of a job, and lines for its driver."""
         self.on_search_due: Event[[bytes, Callable[[Mapping[object, Need] | None, str], None]]] = Event()
         """The id of a worker, and a function that takes its needs and the name of one of its tasks."""
-        self._search_later = Debounced(reactor, self._search)
-        self._poll_groups = Debounced(reactor, self._release_ended)
+        self._search_later = Alarm(reactor, self._search)
+        self._poll_groups = Alarm(reactor, self._release_ended)
         scheduler.occupied_gpus = self._occupied_gpus
 
     def admit(self, lease_id: int, worker: Client, owners: Container[bytes], retry: Callable[[], None]) -> bool:
@@ -122,7 +122,7 @@ class DeviceHandover:
         self._pool.release(worker.worker_id, now_ms)
         waiter.retry = retry
         waiter.holders = former
-        self._search_later.schedule(SEARCH_MS)
+        self._search_later.set(SEARCH_MS)
         self._dispatch_soon()
         return False
 
@@ -145,7 +145,7 @@ class DeviceHandover:
             except OSError:
                 self.release(holder.pid)
             else:
-                self._poll_groups.schedule(GROUP_POLL_MS)
+                self._poll_groups.set(GROUP_POLL_MS)
 
     def tidy(self, now_ms: float) -> None:
         """Periodically enforces the time limits."""
@@ -193,7 +193,7 @@ class DeviceHandover:
                     holder.is_searching = True
                     self.on_search_due.emit(holder.worker_id, partial(self._on_needs, holder))
         waited_ms = self._reactor.now_ms() - max(x.since_ms for x in self._waiting.values())
-        self._search_later.schedule(min(SEARCH_MS + waited_ms * SEARCH_SHARE, SEARCH_MAX_MS))
+        self._search_later.set(min(SEARCH_MS + waited_ms * SEARCH_SHARE, SEARCH_MAX_MS))
 
     def _on_needs(self, holder: Holder, found: Mapping[object, Need] | None, name: str) -> None:
         """A need counts only if two searches in a row have found it, since all work is queued for a moment."""

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from ftray.base.ids import WORKER_ID_BYTES
 from ftray.base.wire.messages import LeaseInfeasible, LeaseReclaim
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.raylet.base.clients import Clients
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
@@ -47,7 +47,7 @@ class Dispatcher:
         self._demand = demand
         self.on_dispatched: Event[[]] = Event()
         """Free resources may have changed."""
-        self._retry = Debounced(reactor, leases.dispatch_soon)
+        self._retry = Alarm(reactor, leases.dispatch_soon)
 
     def dispatch(self) -> None:
         if self._status.stopping:
@@ -81,7 +81,7 @@ class Dispatcher:
                     self._leases.reclaim(lease)
         retry_ms = RETRY_MS if scheduler.waiting else pool.retry_in_ms(now_ms)
         if retry_ms is not None:
-            self._retry.schedule(retry_ms)
+            self._retry.set(retry_ms)
         self.on_dispatched.emit()
 
     def _fork(self, now_ms: float) -> None:

@@ -16,10 +16,10 @@ from ftray.base.ids import short
 from ftray.base.wire import messages as m
 from ftray.base.wire.domains import end_of
 from ftray.base.wire.node_messages import LeasesEnded
-from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.reactor import Alarm, Link, Reactor
 from ftray.exceptions import ProtocolError
 from ftray.raylet.base.clients import Client, Clients, KillCause
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import Peer
@@ -73,7 +73,7 @@ class Leases:
         self.scheduler = scheduler
         self.preloading = preloading
         self.on_dispatch_due: Event[[]] = Event()
-        self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
+        self.dispatch_soon = Alarm(reactor, self.on_dispatch_due.emit).set
         self.on_lease_lost: Event[[TaskLease]] = Event()
         """A lease has ended without being returned."""
         self.on_granting: Event[[TaskLease]] = Event()

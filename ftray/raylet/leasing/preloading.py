@@ -20,14 +20,14 @@ from ftray.base.preload.libraries import is_installed, library_of
 from ftray.base.preload.planner import SAMPLE_MS, IdleCpu, Load, Planner, Profile, Work
 from ftray.base.wire.lease_messages import LibrariesImported
 from ftray.base.wire.messages import WorkerAssigned
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.base.wire.text import is_text
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import SHARED_IMPORTS
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.runtime_envs.environments import Environment
@@ -91,7 +91,7 @@ class Preloading:
         """By the pool's key, the newest last: the kinds of workers that get a spare."""
         self.on_spares_changed: Event[[]] = Event()
         self._idle_cpu = IdleCpu()
-        self._poll = Debounced(reactor, self._advance)
+        self._poll = Alarm(reactor, self._advance)
 
     @property
     def _is_on(self) -> bool:
@@ -282,7 +282,7 @@ class Preloading:
         planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and is_quiet and self._has_free_cpu(now_ms))
         self._run_effects()
         if planner.is_waiting_for_cpu(now_ms):
-            self._poll.schedule(SAMPLE_MS)
+            self._poll.set(SAMPLE_MS)
 
     def _run_effects(self) -> None:
         effects, self._planner.effects = self._planner.effects, []

@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterable
 
 from ftray.base.wire.messages import ObjectsMoved, decode
 from ftray.base.wire.node_messages import CopiesFreed, DropCopies, FindObjects, ObjectsFound, PromoteCopies
-from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.reactor import Alarm, Link, Reactor
 from ftray.raylet.base.clients import Clients
-from ftray.raylet.base.events import Debounced
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.raylet.objects.copy_search import Copy, CopySearches
 from ftray.raylet.objects.store_service import StoreService
@@ -32,7 +31,7 @@ class RemoteCopies:
         self._store = store
         self._searches = CopySearches(reactor)
         self._dropped: list[bytes] = []
-        self._send_dropped_soon = Debounced(reactor, self._send_dropped).schedule
+        self._send_dropped_soon = Alarm(reactor, self._send_dropped).set
 
     def find(
         self,

@@ -18,11 +18,11 @@ from ftray.base import system
 from ftray.base.ids import short
 from ftray.base.wire.node_messages import CopiesFreed, TakeObjects
 from ftray.base.wire.placement import is_driver_node
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.base.wire.store_messages import CopiesKept, CountNodes, FreeObjects, KeepCopies, NodesCounted, RemoteLocation
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced, Periodic
+from ftray.raylet.base.events import Periodic
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.objects.copy_search import Copy
@@ -70,7 +70,7 @@ class Replicas:
         """The sizes of the copies that this node has accepted and is still fetching."""
         self._arriving_bytes = 0
         self.exposed = logic.exposed
-        self._plan_soon = Debounced(reactor, self._plan).schedule
+        self._plan_soon = Alarm(reactor, self._plan).set
         self._ticks = Periodic(reactor, self._on_tick, lambda: logic.has_timers)
 
     # --- local owners ------------------------------------------------------------------------------------------------

@@ -320,7 +320,7 @@ class Environments:
                 try:
                     if not error:
                         environment.resolve()
-                except ValueError as problem:
+                except (OSError, ValueError) as problem:
                     error = str(problem)
                 environment.error = error
                 environment.creation_ms = self._reactor.now_ms() - began_ms

@@ -8,9 +8,10 @@ import pytest
 
 from ftray.base.wire.node_messages import FindObjects, GetNodeLoad, SequencedMessage
 from ftray.base.wire.pending import PendingRequests
+from ftray.base.wire.reactor import Alarm
 from ftray.base.wire.router import Router
 from ftray.exceptions import ProtocolError
-from ftray.raylet.base.events import Debounced, Periodic
+from ftray.raylet.base.events import Periodic
 from ftray.raylet.cluster.peer_queries import PeerQueries
 
 
@@ -51,11 +52,11 @@ def test_only_the_requests_to_one_peer_are_resent_or_failed():
     assert (pending.to_resend("a"), pending.to_resend("b")) == ([], [FindObjects(2, ())])
 
 
-def test_debounced_work_runs_once_and_may_schedule_itself():
+def test_an_alarm_rings_once_and_may_set_itself():
     timers = []
-    work = Debounced(SimpleNamespace(call_later=lambda ms, call: timers.append(call)), lambda: work.schedule())
-    work.schedule()
-    work.schedule()
+    work = Alarm(SimpleNamespace(call_later=lambda ms, call: timers.append(call) or call), lambda: work.set())
+    work.set()
+    work.set()
     timers.pop()()
     assert len(timers) == 1
 
@@ -81,7 +82,7 @@ def test_a_late_reply_of_a_peer_counts_for_the_next_query_only_if_replies_may_be
     timers = []
     done = []
     peer = SimpleNamespace(node_id=b"n", link="open", opening=False)
-    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append(call))
+    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append(call) or call)
     queries = PeerQueries(reactor, always_answered)
     queries.start([peer], lambda peer: None, lambda: done.append("first"), 100)
     timers.pop()()

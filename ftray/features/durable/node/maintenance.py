@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ftray.base.backoff import Backoff
-from ftray.base.wire.reactor import Timer
+from ftray.base.wire.reactor import Alarm, Timer
 from ftray.base.wire.state_replica_messages import ReplicaCandidates
 from ftray.features.durable.node.replica import HeadDirectory, StateReplica
 from ftray.features.durable.replication.copies import SUPERSEDED, is_obsolete, lacks_nodes
@@ -26,7 +26,6 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.replica_records import ReplicaSet
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
-from ftray.raylet.base.events import Debounced
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.scheduling import draining as d
 
@@ -104,7 +103,7 @@ class CopyMaintenance:
         self._postponed: dict[bytes, None] = {}
         """The actors whose repairs wait for memory."""
         self._watch = raylet.gcs.watch((Table.ACTORS,), (), self._on_actor)
-        self._react_soon = Debounced(raylet.reactor, self._react_to_nodes).schedule
+        self._react_soon = Alarm(raylet.reactor, self._react_to_nodes).set
 
     def count_exposed(self, cause: str) -> tuple[int, str, str]:
         is_exposed = bool(cause) and self._peers.domains.is_exposed((self._info.node_id,))

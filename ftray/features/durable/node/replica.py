@@ -481,5 +481,5 @@ def _send(link: Link, parts: list[Part], number: int) -> None:
 
 def _describe(copy: Copy) -> h.StateFound:
     if not copy.parts:
-        return h.StateFound(problem=copy.problem, may_recover=copy.may_recover)
+        return h.StateFound(problem=copy.problem)
     return h.StateFound(copy.copy_id, *copy.tag, copy.number)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.serialization.codec import Serialized
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.access import ObjectAccess

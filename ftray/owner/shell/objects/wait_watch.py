@@ -21,7 +21,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ftray.base import system
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.base.wire.reactor import Timer

@@ -19,7 +19,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from ftray.base import system
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.ids import short_object
 from ftray.base.serialization.codec import Serialized
 from ftray.base.wire.messages import PeerHello, PushActorTask, PushTask

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 
-from ftray.base.bounded import put_bounded
+from ftray.base.dicts import put_bounded
 from ftray.base.wire.messages import PeerHello
 from ftray.base.wire.peer_messages import PeerQuery
 from ftray.exceptions import ActorDiedError, TaskError

@@ -23,9 +23,9 @@ import signal
 from ftray.base import system
 from ftray.base.ids import short
 from ftray.base.wire.messages import WorkerKillAck, WorkerKillNotice
-from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.reactor import Alarm, Reactor
 from ftray.raylet.base.clients import Client, Clients, KillCause
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Event
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.task_lease import TaskLease
@@ -68,8 +68,8 @@ class MemoryMonitor:
         """The pid of a leased worker, and its size with its subprocesses. Subscribers may raise OSError."""
         self.subprocesses = self._gauge.trees.subprocesses
         self.heap = HeapWatch(clients, leases, self._measure, lambda: bool(reactor.config.admit_by_memory))
-        self._extra_poll = Debounced(reactor, self._poll_again)
-        self._guard_poll = Debounced(reactor, self._poll_again)
+        self._extra_poll = Alarm(reactor, self._poll_again)
+        self._guard_poll = Alarm(reactor, self._poll_again)
         self._preloaded: set[int] = set()
         self._victim: Process | None = None
         """The process that was last killed. Its id would not do, because a successor inherits that."""
@@ -138,10 +138,10 @@ class MemoryMonitor:
         return dict.fromkeys((*(process.pid for process in processes), *servers))
 
     def _poll_soon(self) -> None:
-        self._extra_poll.schedule(self._reactor.config.memory_monitor_period_ms / 4)
+        self._extra_poll.set(self._reactor.config.memory_monitor_period_ms / 4)
 
     def _poll_before_limit(self) -> None:
-        self._guard_poll.schedule(safe_pause_ms(self._gauge.readings) if self._gauge.readings else 0.0)
+        self._guard_poll.set(safe_pause_ms(self._gauge.readings) if self._gauge.readings else 0.0)
 
     def _poll_again(self) -> None:
         self.poll()
