@@ -54,7 +54,9 @@ class Liveness:
             self._reactor.read_rest(target.link)  # it is dead, but that was not yet noticed
             target = self._clients.by_id.get(worker_id)
         if target is not None or self._owners.is_pending(worker_id):
-            self._watchers.setdefault(worker_id, set()).add(client.worker_id)
+            # A detached actor may outlive any number of clients that have asked.
+            living = filter(self._clients.owner, self._watchers.get(worker_id, ()))
+            self._watchers[worker_id] = {client.worker_id, *living}
             client.link.send(LivenessReply(worker_id, ProcessStatus.HERE, endpoint=target.endpoint if target else ""))
         elif endpoint := self._owners.endpoint_of(worker_id):
             client.link.send(LivenessReply(worker_id, ProcessStatus.HERE, endpoint=endpoint))
