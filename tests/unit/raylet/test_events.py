@@ -65,7 +65,7 @@ def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
     timers = []
     runs = []
     now = 0.0
-    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append((now + ms / 1000, call)))
+    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append((now + ms / 1000, call)) or call)
     work = Periodic(reactor, lambda: runs.append(now), lambda: not 2.5 < now < 5)
     for start in (0.0, 4.5):
         now = start
