@@ -10,15 +10,19 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from chaos.harness import machines
+from chaos.harness.campaign import WorkloadCampaign
 from chaos.harness.namespaces import NamespaceCluster
 from chaos.harness.program import DriverSpec, Program
 from ftray.chaos import task_marks
+from ftray.chaos.campaign import Campaign
 from ftray.chaos.engine import GONE_S, Engine, InvalidRunError
 from ftray.chaos.layered import LayeredCluster
-from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
+from ftray.chaos.record import NOT_CHECKED, RESULTS, Check
 from ftray.chaos.target import FaultContext
+from ftray.chaos.workloads.base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 from ftray.cluster_utils import Cluster
 
 CONVERGE_ROUNDS = 4
@@ -26,7 +30,7 @@ CONVERGE_ROUNDS = 4
 S_PER_MB = 0.1
 """Extra time for a round, per megabyte. A small machine needs minutes to sort 2 GB."""
 HARNESS_MODULES = (
-    "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "chaos.programs", "ftray.chaos.workloads.base",
+    "ftray.chaos.checkers.models", "chaos.programs", "ftray.chaos.workloads.base", "ftray.chaos.workloads.fault_log",
 )  # fmt: skip
 """The modules that workers of shipped workloads inherit from their node. Importing them would count as recovery
 time."""
@@ -40,6 +44,9 @@ _WORDS = {
 
 class WorkloadEngine(Engine[Program]):
     """A run of a suite with a shipped workload."""
+
+    def _new_campaign(self, *arguments: Any) -> Campaign:
+        return WorkloadCampaign(*arguments, submits=self.suite.workload.submits)
 
     def _cluster_type_for_network_faults(self, kinds: set[str]) -> type[Cluster]:
         why_not = machines.why_not()

@@ -20,6 +20,15 @@ from ftray.chaos.record import RESULTS
 if TYPE_CHECKING:
     from random import Random
 
+OWNER = "owner"
+"""An actor that owns the objects read by tasks `NAME/...` traces its constructor as `NAME/owner/constructor`. When the
+readers have got the objects of a dead one, `mark_resumed` is called with `owner/PID`."""
+LINEARIZABLE = "linearizable"
+EXACTLY_ONCE = "exactly-once"
+"""With `RESULTS`, the names of the checks that workloads perform."""
+UNSEARCHED = "unsearched"
+"""The key under which workloads count the operations of histories that were too hard to decide."""
+
 
 class WrongResultError(Exception):
     """The workload saw an incorrect result, such as a wrong sum or an impossible history. `details` are lines; `check`

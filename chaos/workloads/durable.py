@@ -17,8 +17,8 @@ from typing import Any
 import ftray
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import CasRegister, ExactlyOnceCounter, FifoQueue
-from ftray.chaos.fault_log import FaultLog
 from ftray.chaos.trace import clock_ms, traced
+from ftray.chaos.workloads.fault_log import FaultLog
 from ftray.exceptions import ActorDiedError, NodeDiedError, OutOfMemoryError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy

@@ -12,8 +12,9 @@ import zlib
 from typing import Any
 
 import ftray
-from ftray.chaos.fault_log import FaultLog
-from ftray.chaos.trace import OWNER, clock_ms, mark_resumed, traced
+from ftray.chaos.trace import clock_ms, mark_resumed, traced
+from ftray.chaos.workloads.base import OWNER
+from ftray.chaos.workloads.fault_log import FaultLog
 from ftray.exceptions import ObjectLostError
 
 from .base import Workload, WorkloadContext, WrongResultError

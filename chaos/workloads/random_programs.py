@@ -19,10 +19,10 @@ import ftray
 from chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render, transfers_stream
 from chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.base.config import Config
-from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
+from ftray.chaos.workloads.fault_log import FaultLog, LoggedFault
 from ftray.features.core import get_core
 
 from .base import Workload, WorkloadContext, WrongResultError

@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 
 from ftray.base import system
 from ftray.chaos import nemeses, record
-from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError
 from ftray.chaos.target import FaultContext
@@ -92,7 +91,6 @@ class Campaign:
         notify: Callable[[record.Kind, int], None],
     ) -> None:
         self._context = context
-        self._log = FaultLog(context.folder)
         self._zero_ms = zero_ms
         self._notify = notify
         self._due = [begin_ms + each.delay_ms for _, each in schedule]
@@ -166,11 +164,8 @@ class Campaign:
     def inject(self, number: int, nemesis: Nemesis) -> None:
         """Injects a fault now, or records why that is impossible."""
         fault = self.faults[number]
-        kind = self._kinds[number]
         try:
-            with self._log.locked():
-                made = nemesis(self._context, kind)
-                self._log.append(LoggedFault(number, kind, len(made.pids), made.at_ms))
+            made = self._make(number, nemesis)
         except NoVictimError as error:
             fault.why_not = str(error)
             self._retry_ms[fault.line] = clock_ms() + RETRY_MS
@@ -186,6 +181,12 @@ class Campaign:
         fault.pids = made.pids
         fault.why_not = ""
         self._notify("fault", number)
+
+    def _make(self, number: int, nemesis: Nemesis) -> Injection:
+        return nemesis(self._context, self._kinds[number])
+
+    def _on_ended(self, number: int, made: Injection, now_ms: float) -> None:
+        """Called when a fault has ended, or its victim has been replaced."""
 
     def _skip(self, made: Injection) -> bool:
         """Whether the fault hit its workers between two tasks."""
@@ -204,7 +205,7 @@ class Campaign:
                 elif made.end is None and (made.restored is None or not made.restored.is_alive()):
                     fault.until_ms = now - self._zero_ms
                 if fault.until_ms is not None:
-                    self._log.append(LoggedFault(number, self._kinds[number], len(made.pids), made.at_ms, now))
+                    self._on_ended(number, made, now)
             if fault.recovery_ms is None and made.recovered is not None:
                 found = made.recovered()
                 if found is not None:

@@ -199,7 +199,7 @@ class Engine[D: Driver](ABC):
             trace = TraceReader(path, self._history)
             workload = self.suite.workload
             context = FaultContext(
-                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], workload.traced, workload.submits
+                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], workload.traced
             )
             try:
                 gcs_probe.start()
@@ -276,10 +276,13 @@ class Engine[D: Driver](ABC):
         home = context.home.session_dir
         return {**context.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
 
+    def _new_campaign(self, *arguments: Any) -> Campaign:
+        return Campaign(*arguments)
+
     def _inject_faults(self, context: FaultContext) -> None:
         self._phase("faults")
         begin_ms = clock_ms()
-        campaign = Campaign(context, plan(self.suite, self._rng), self._zero_ms, begin_ms, self._notify)
+        campaign = self._new_campaign(context, plan(self.suite, self._rng), self._zero_ms, begin_ms, self._notify)
         self._campaign = campaign
         self.run.faults = campaign.faults
         end_ms = begin_ms + self.suite.duration_s * 1000

@@ -18,7 +18,7 @@ from ftray.chaos import injector, network, resource_faults
 from ftray.chaos.faults import NETWORK_ACTIONS, FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError, Recovered, Victim
 from ftray.chaos.target import FaultContext, name_of
-from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
+from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import NodeProcess
 from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import ActorState
@@ -68,10 +68,10 @@ def _is_dead(context: FaultContext, actor_id: str) -> bool:
 def _kill(context: FaultContext, kind: FaultKind) -> Injection:
     if kind.target in ("worker", "actor"):
         return kill_worker(context, *_picked(context, kind.target == "actor"))
-    if kill := {"process": _kill_process, "owner": _kill_owner, "driver": _kill_driver}.get(kind.target):
+    if kill := {"process": _kill_process, "driver": _kill_driver, "driver-node": _kill_driver_node}.get(kind.target):
         return kill(context)
-    if kind.target == "driver-node":
-        return _kill_driver_node(context)
+    if kind.target == "owner":
+        raise NoVictimError("no task of the workload 'owners' was reading")
     if kind.target in ("group", "nodes"):
         return _take_nodes(context, kind)
     return kill_node(context, injector.victim_of(context, kind, busy=True))
@@ -135,27 +135,6 @@ def _kill_process(context: FaultContext) -> Injection:
         with suppress(NoVictimError):
             return kill_worker(context, *_picked(context, actor))
     raise NoVictimError("no worker was running a task, and there was no actor")
-
-
-def _kill_owner(context: FaultContext) -> Injection:
-    history = context.history
-    rows = context.workers()
-    read = {f"{task.rpartition('/')[0]}/{OWNER}/{CONSTRUCTOR}" for task in context.running().values()}
-    owners = [(node, row) for node, row in rows if history.constructor_in(row["pid"]) in read]
-    if not owners:
-        raise NoVictimError("no task of the workload 'owners' was reading")
-    node, row = context.rng.choice(owners)
-    pid = row["pid"]
-    rounds = [(driver, driver.rounds) for driver in context.drivers]
-    at_ms = injector.send(context.kill, pid)
-
-    def look() -> tuple[float, str] | None:
-        told_ms = history.retried_at(f"{OWNER}/{pid}", at_ms, pid)
-        return None if told_ms is None else (told_ms, "its objects were read")
-
-    made = Injection(name_of(pid, row, node), [pid], at_ms, recovered=look)
-    made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # no task was reading
-    return made
 
 
 def _kill_driver(context: FaultContext) -> Injection:
@@ -266,6 +245,4 @@ NEMESES: dict[str, Nemesis] = {
 
 def inject(context: FaultContext, kind: FaultKind) -> Injection:
     """Injects a fault into a victim that is chosen at random. Raises NoVictimError."""
-    if context.submits and not context.tasks_of(row["pid"] for _, row in context.workers() if not row["actor_id"]):
-        raise NoVictimError("no worker was running a task")
     return NEMESES[kind.action](context, kind)

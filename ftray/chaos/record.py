@@ -42,12 +42,7 @@ AFTERMATH_MS = 15_000.0
 """A fault explains its victim's death for this long after it ends, because the heads may have been down."""
 
 RESULTS = "results"
-LINEARIZABLE = "linearizable"
-EXACTLY_ONCE = "exactly-once"
-"""The names of the checks that workloads perform."""
 READ_ONLY = "read-only"
-UNSEARCHED = "unsearched"
-"""The key under which workloads count the operations of histories that were too hard to decide."""
 
 PHASES = {
     "start": "cluster startup",

@@ -83,8 +83,6 @@ class FaultContext:
     rng: random.Random
     home: NodeProcess
     traced: bool
-    submits: bool = False
-    """The workload submits jobs. Faults then wait for a running task, since a job takes long to start."""
 
     def __post_init__(self) -> None:
         self.history = self.trace.history

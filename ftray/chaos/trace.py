@@ -15,9 +15,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 CONSTRUCTOR = "constructor"
-OWNER = "owner"
-"""An actor that owns the objects read by tasks `NAME/...` traces its constructor as `NAME/owner/constructor`. When the
-readers have got the objects of a dead one, `mark_resumed` is called with `owner/PID`."""
 
 
 def clock_ms() -> float:

@@ -1,7 +1,6 @@
 """The report's style sheet, with light and dark themes.
 
-Role: pure. A test checks the contrast of the colour pairs in `TEXT_ON` and `MARKS_ON`. No meaning depends on colour
-alone.
+Role: pure. A test checks the contrast of its colours. No meaning depends on colour alone.
 """
 
 from __future__ import annotations
@@ -16,11 +15,6 @@ DARK = {
     "good": "#56d364", "bad": "#ff7b72", "open": "#e3b341", "fault": "#ff7b72", "felt": "#ffa657", "gone": "#6e7681",
     "tasks": "#58a6ff", "writes": "#d2a8ff",
 }  # fmt: skip
-
-TEXT_ON = [(name, ground) for name in ("text", "quiet", "good", "bad", "open") for ground in ("page", "panel")]
-"""(text, background) pairs."""
-MARKS_ON = [(name, "panel") for name in ("fault", "felt", "gone", "tasks", "writes")]
-"""(mark, background) pairs."""
 
 
 def _colours(names: dict[str, str]) -> str:

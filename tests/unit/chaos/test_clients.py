@@ -9,8 +9,7 @@ import pytest
 
 from ftray.chaos.checkers.linearizability import check
 from ftray.chaos.checkers.models import ExactlyOnceCounter
-from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
-from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
+from ftray.chaos.workloads.base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED, WorkloadContext, WrongResultError
 from ftray.chaos.workloads.clients import Clients
 
 

@@ -21,8 +21,8 @@ from chaos.programs.expectations import (
 )
 from chaos.programs.steps import ALWAYS, Actor, Arg, Call, Cancel, Drop, Exit, Kill, Put, Read, Take, Where
 from ftray.base.config import Config
-from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
+from ftray.chaos.workloads.fault_log import FaultLog, LoggedFault
 from ftray.chaos.workloads.random_programs import summarize
 
 BIG = (200_000,)

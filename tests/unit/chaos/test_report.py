@@ -11,10 +11,15 @@ from ftray.chaos.record import Check, Death, Fault, Phase, Run, Sample
 from ftray.chaos.report import figures
 from ftray.chaos.report.markup import tag
 from ftray.chaos.report.page import ROWS_MAX, render
-from ftray.chaos.report.style import DARK, LIGHT, MARKS_ON, TEXT_ON
+from ftray.chaos.report.style import DARK, LIGHT
 
 EMPTY = {"meta", "link"}
 NASTY = "<script>alert(1)</script> & \"'><img src=x onerror=1> \x1b[31m \u202e \ud800 ]]> -->"
+
+TEXT_ON = [(name, ground) for name in ("text", "quiet", "good", "bad", "open") for ground in ("page", "panel")]
+"""(text, background) pairs."""
+MARKS_ON = [(name, "panel") for name in ("fault", "felt", "gone", "tasks", "writes")]
+"""(mark, background) pairs."""
 
 
 class Page(HTMLParser):
