@@ -118,8 +118,8 @@ class WorkloadEngine(Engine[Program]):
             for begin, end in itertools.pairwise(driver.ends_ms)
         ]
 
-    def _finished_count(self) -> int:
-        return self._history.ended_count
+    def _finished_count(self, context: FaultContext) -> int:
+        return context.history.ended_count
 
     def _measured(self, context: FaultContext) -> dict[int, str]:
         return context.roots()

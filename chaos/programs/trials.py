@@ -21,12 +21,10 @@ from chaos.programs.steps import Program, Shape
 from chaos.programs.verdict import judge
 from chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.base.wire.node_queries import GetNode
-from ftray.chaos.control import GcsProbe
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.leaks import in_nodes, waited
 from ftray.chaos.target import DRAIN_S, FaultContext
-from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
 
 WEIGHTS = {Kind.KILL_NODE: 4, Kind.KILL_WORKER: 3, Kind.DRAIN: 2, Kind.FREEZE_NODE: 1}
@@ -61,9 +59,7 @@ class Trials:
         except BaseException:
             cluster.shutdown()
             raise
-        trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
-        self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(0), home, traced=False)
+        self._context = FaultContext(cluster, home, random.Random(0), traced=False)
         self._suspicions = Suspicions(home.session_dir)
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []

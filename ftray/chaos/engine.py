@@ -32,14 +32,13 @@ from ftray.base.wire.domains import MARKET_LABEL, SPOT
 from ftray.chaos import final_checks, harness_errors, judging, leaks, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
-from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver import Driver
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.network import BETWEEN_MACHINES
 from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
 from ftray.chaos.target import FaultContext
-from ftray.chaos.trace import History, TraceReader, clock_ms
+from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import JOB_NODE_LABELS
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
@@ -120,7 +119,6 @@ class Engine[D: Driver](ABC):
         self._node_pids: dict[str, int] = {}
         self._used: dict[str, list[judging.Usage]] = {}
         self._used_ms = self._forgotten_ms = self._zero_ms
-        self._history = History()
         self._campaign: Campaign | None = None
         self._check_harness: Callable[[], object] = bool
 
@@ -184,7 +182,7 @@ class Engine[D: Driver](ABC):
         """The start and end of each round."""
 
     @abstractmethod
-    def _finished_count(self) -> int:
+    def _finished_count(self, context: FaultContext) -> int:
         """How many of the things that `Run.counted` names have finished."""
 
     @abstractmethod
@@ -195,14 +193,10 @@ class Engine[D: Driver](ABC):
 
     def _with_cluster(self) -> None:
         with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
-            gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
-            trace = TraceReader(path, self._history)
-            workload = self.suite.workload
-            context = FaultContext(
-                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], workload.traced
-            )
+            context = FaultContext(cluster, cluster.nodes[0], self._rng, self.suite.workload.traced, path)
+            context.drivers = self._drivers
             try:
-                gcs_probe.start()
+                context.gcs_probe.start()
                 for number in range(self.suite.workload.drivers):
                     self._drivers.append(self._driver(context, number))
                 self._calibrate(context)
@@ -214,7 +208,7 @@ class Engine[D: Driver](ABC):
                 context.resume_all()
                 for driver in self._drivers:
                     driver.close()
-                gcs_probe.close()
+                context.gcs_probe.close()
 
     def _cluster(self, trace: str) -> AbstractContextManager[Cluster]:
         if self._against:
@@ -373,7 +367,7 @@ class Engine[D: Driver](ABC):
                 context.logs.exceptions()
             self._campaign.step()
         if now_ms - self._forgotten_ms > FORGET_MS:
-            self._history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
+            context.history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
             self._forgotten_ms = now_ms
         self._collect_deaths(context)
         samples = self.run.samples
@@ -381,7 +375,9 @@ class Engine[D: Driver](ABC):
             if len(samples) >= SAMPLES_MAX:
                 del samples[1::2]
                 self._sample_ms *= 2
-            self._record("sample", samples, Sample(self._now(), self._finished_count(), context.gcs_probe.acknowledged))
+            self._record(
+                "sample", samples, Sample(self._now(), self._finished_count(context), context.gcs_probe.acknowledged)
+            )
         time.sleep(STEP_S)
 
     def _measure(self, context: FaultContext) -> None:

@@ -25,12 +25,10 @@ from unittest.mock import patch
 from ftray.api import lifecycle
 from ftray.base import system
 from ftray.base.user_input.files import suggest_names
-from ftray.chaos.control import GcsProbe
 from ftray.chaos.faults import ACTIONS, REAL, FaultKind, targets_of
 from ftray.chaos.injector import Injection, NoVictimError
 from ftray.chaos.nemeses import inject
 from ftray.chaos.target import FaultContext
-from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import CHAOS_VARIABLE, FtrayError
 
@@ -52,9 +50,7 @@ class Chaos:
         home = next((node for node in cluster.nodes if node.node_id == own), None)
         if home is None:
             raise ValueError("this driver is connected to a head: fault injection needs a node (nodes=1 or more)")
-        trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
-        self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(seed), home, traced=False)
+        self._context = FaultContext(cluster, home, random.Random(seed), traced=False)
         self._lock = threading.Lock()
         self.made: list[Injection] = []
         """All injected faults, in order."""

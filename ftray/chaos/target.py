@@ -9,6 +9,7 @@ Replacements start in threads, so they do not block the run.
 from __future__ import annotations
 
 import glob
+import os
 import random
 import re
 import signal
@@ -16,7 +17,6 @@ import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver import Driver
-from ftray.chaos.trace import TraceReader
+from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import signals
@@ -71,21 +71,20 @@ class Logs:
         return [f"{count} × {what}" for what, count in self._found.most_common()]
 
 
-@dataclass(eq=False, repr=False)
 class FaultContext:
     """The injectors' view of the cluster. The first of `drivers` is spared. `traced`: whether the workload's tasks are
-    in the trace. Those of user scripts are not, but may have marks (`task_marks.py`)."""
+    in the trace. Those of user scripts are not, but may have marks (`task_marks.py`). The trace is in the
+    cluster's folder unless `trace` names another file. The caller closes `gcs_probe`."""
 
-    cluster: Cluster
-    trace: TraceReader
-    gcs_probe: GcsProbe
-    drivers: Sequence[Driver]
-    rng: random.Random
-    home: NodeProcess
-    traced: bool
-
-    def __post_init__(self) -> None:
-        self.history = self.trace.history
+    def __init__(self, cluster: Cluster, home: NodeProcess, rng: random.Random, traced: bool, trace: str = "") -> None:
+        self.cluster = cluster
+        self.home = home
+        self.rng = rng
+        self.traced = traced
+        self.drivers: Sequence[Driver] = ()
+        self.history = History()
+        self.trace = TraceReader(trace or os.path.join(self.folder, "trace"), self.history)
+        self.gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
         self.logs = Logs(self.folder)
         self.board: Board | None = getattr(self.cluster, "board", None)
         """The board of conditions; None if the cluster's processes do not read one."""

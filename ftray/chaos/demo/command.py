@@ -26,7 +26,6 @@ import click
 from rich.console import Console
 
 import ftray
-from ftray.chaos.control import GcsProbe
 from ftray.chaos.demo import job
 from ftray.chaos.demo.counting import Counts, chunks, differences
 from ftray.chaos.demo.driver import Driver, Order
@@ -34,7 +33,7 @@ from ftray.chaos.demo.killer import DRIVER, Killer, victims
 from ftray.chaos.demo.nodes import NodeKiller
 from ftray.chaos.demo.report import NEXT_STEP, TERMS, Display, Outcome, killed_line, recovery_line, tables
 from ftray.chaos.target import FaultContext
-from ftray.chaos.trace import History, TraceReader, clock_ms
+from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.raylet.session.machine import usable_cpus
 
@@ -149,9 +148,8 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
             check_s=check_s,
         )
         (home,) = [node for node in cluster.nodes if node.node_id == ftray.get_runtime_context().get_node_id()]
-        trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        with closing(GcsProbe(cluster.endpoints, cluster.token)) as probe:
-            context = FaultContext(cluster, trace, probe, [], random.Random(seed), home, traced=True)
+        context = FaultContext(cluster, home, random.Random(seed), traced=True)
+        with closing(context.gcs_probe):
             run_job(display, outcome, plan, groups, context)
     for result in outcome.results:
         outcome.differences = outcome.differences or differences(result, expected)

@@ -129,7 +129,7 @@ class ScriptEngine(Engine[ScriptDriver]):
         self._scripts.append(driver)
         return driver
 
-    def _finished_count(self) -> int:
+    def _finished_count(self, context: FaultContext) -> int:
         return len(self._rounds)
 
     def _rounds_ms(self) -> list[tuple[float, float]]:
