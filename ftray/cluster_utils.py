@@ -28,11 +28,12 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
+from ftray.base.environ import variables_set
 from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import launcher, scratch, signals
@@ -282,12 +283,8 @@ class Cluster:
     def _join(self, address: str, namespace: str | None, arguments: Mapping[str, Any]) -> Any:
         import ftray
 
-        former = {name: os.environ.get(name) for name in self.environ}
-        os.environ.update(self.environ)
-        try:
+        with variables_set(self.environ):
             return ftray.init(address=address, namespace=namespace, **arguments)
-        finally:
-            _restore_environment(former)
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
@@ -570,7 +567,7 @@ class AutoscalingCluster:
         idle_s = 60.0 * config_kwargs.get("idle_timeout_minutes", RAY_IDLE_MINUTES)
         self._spec = ClusterSpec(name="test", node_types=tuple(types), max_nodes=limit, idle_timeout_s=idle_s)
         self._head = {key: value for key, value in _node_arguments(head_resources).items() if value is not None}
-        self._former: dict[str, str | None] = {}
+        self._variables = ExitStack()
         self.cluster: Cluster | None = None
         """The running cluster."""
 
@@ -580,11 +577,11 @@ class AutoscalingCluster:
         """Starts the head, with `override_env` added to the environment. Raises ClusterError."""
         self.shutdown()
         try:
-            self._set_environment(override_env or {})
+            self._variables.enter_context(variables_set(override_env or {}))
             self.cluster = Cluster(
                 initialize_head=True, head_node_args=self._head, config=_system_config, autoscaling_config=self._spec
             )
-            self._set_environment(self.cluster.environ)
+            self._variables.enter_context(variables_set(self.cluster.environ))
         except BaseException:
             self.shutdown()
             raise
@@ -592,14 +589,9 @@ class AutoscalingCluster:
     def shutdown(self) -> None:
         """Stops the head and all machines, and restores the environment. Idempotent."""
         cluster, self.cluster = self.cluster, None
-        _restore_environment(self._former)
-        self._former = {}
+        self._variables.close()
         if cluster is not None:
             cluster.shutdown()
-
-    def _set_environment(self, values: Mapping[str, str]) -> None:
-        self._former = {name: os.environ.get(name) for name in values} | self._former
-        os.environ.update(values)
 
 
 def _uses_ray_arguments(ours: Mapping[str, object], rays: Mapping[str, object]) -> bool:
@@ -631,14 +623,6 @@ def _node_arguments(resources: Mapping[str, float]) -> dict[str, Any]:
         "object_store_memory": custom.pop("object_store_memory", None),
         "resources": custom,
     }
-
-
-def _restore_environment(former: Mapping[str, str | None]) -> None:
-    for name, value in former.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
 
 
 def free_ports(count: int) -> list[int]:

@@ -28,6 +28,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from ftray import VERSION
+from ftray.base.environ import variables_set
 from ftray.base.wire.domains import MARKET_LABEL, SPOT
 from ftray.chaos import final_checks, harness_errors, judging, leaks, task_marks
 from ftray.chaos.against import ExistingCluster
@@ -113,6 +114,8 @@ class Engine[D: Driver](ABC):
         self._rng = random.Random(seed)
         self._sample_ms = SAMPLE_MS
         self._mark = secrets.token_hex(8)
+        self._root = ""
+        """The folder of the run's own files."""
         self._drivers: list[D] = []
         self._killed: list[D] = []
         """Drivers that were killed and replaced."""
@@ -125,21 +128,19 @@ class Engine[D: Driver](ABC):
     def go(self) -> Run:
         """Executes the run and returns its record."""
         run = self.run
-        former = os.environ.get(leaks.MARK)
-        os.environ[leaks.MARK] = self._mark
         try:
             try:
                 ended = signals.sweep()
                 if ended:
                     self._note(f"killed {len(ended)} stopped processes that an earlier run left behind")
                 self._phase("start")
-                with scratch.folder() as folder, harness_errors.collecting(folder) as self._check_harness:
+                with (
+                    variables_set({leaks.MARK: self._mark}),
+                    scratch.folder() as self._root,
+                    harness_errors.collecting(self._root) as self._check_harness,
+                ):
                     self._with_cluster()
             finally:
-                if former is None:
-                    del os.environ[leaks.MARK]
-                else:
-                    os.environ[leaks.MARK] = former
                 self._clean()
             run.outcome = verdict_of(run.checks)
             run.diagnosis = run.diagnosis or judging.diagnosis(run)
@@ -192,7 +193,7 @@ class Engine[D: Driver](ABC):
     # --- phases -------------------------------------------------------------------------------------------------------
 
     def _with_cluster(self) -> None:
-        with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
+        with self._cluster(path := os.path.join(self._root, "trace")) as cluster:
             context = FaultContext(cluster, cluster.nodes[0], self._rng, self.suite.workload.traced, path)
             context.drivers = self._drivers
             try:

@@ -16,6 +16,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ftray.base.environ import variables_set
+
 VARIABLE = "FTRAY_CHAOS_ERRORS"
 SHOWN_CHARS = 8_000
 
@@ -62,12 +64,11 @@ def collecting(folder: str) -> Iterator[Callable[[], None]]:
         if details.exc_value is not None and not isinstance(details.exc_value, SystemExit):
             report(f"the thread {getattr(details.thread, 'name', '')}", details.exc_value)
 
-    former_path = os.environ.get(VARIABLE)
     former_hook = threading.excepthook
-    os.environ[VARIABLE] = str(path)
     threading.excepthook = on_thread_error
     try:
-        yield check
+        with variables_set({VARIABLE: str(path)}):
+            yield check
     except Exception:
         check()
         raise
@@ -75,5 +76,3 @@ def collecting(folder: str) -> Iterator[Callable[[], None]]:
         check()
     finally:
         threading.excepthook = former_hook
-        del os.environ[VARIABLE]
-        os.environ.update({VARIABLE: former_path} if former_path else {})

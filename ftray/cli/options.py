@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from ftray.base.environ import variables_set
 from ftray.cli.output import finish
 
 Connect = Callable[..., AbstractContextManager["ClusterConnection"]]
@@ -171,16 +172,7 @@ def _export_tls_dir(ctx: click.Context, param: click.Parameter, folder: str | No
 
 def _export(ctx: click.Context, name: str, value: str) -> None:
     """Sets a variable until the command ends."""
-    former = os.environ.get(name)
-    os.environ[name] = value
-
-    def restore() -> None:
-        if former is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = former
-
-    ctx.find_root().call_on_close(restore)
+    ctx.find_root().with_resource(variables_set({name: value}))
 
 
 def address_option_with[F: Callable[..., Any]](text: str, *variables: str) -> Callable[[F], F]:

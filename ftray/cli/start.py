@@ -17,6 +17,7 @@ from typing import Any
 
 import click
 
+from ftray.base.tails import read_tail
 from ftray.base.token_variables import given_token
 from ftray.base.wire.domains import check_labels, market_warning
 from ftray.base.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
@@ -609,10 +610,5 @@ def _notify_ready(address: str) -> None:
 
 def _stop_reason(log: str) -> str:
     """Why the node stopped, in brackets, if its log says so. A container's log files end with it."""
-    try:
-        with open(log, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - LOG_TAIL_BYTES))
-            _, found, rest = file.read().decode("utf-8", "replace").rpartition(" stopping: ")
-    except OSError:
-        return ""
+    _, found, rest = read_tail(log, LOG_TAIL_BYTES).rpartition(" stopping: ")
     return f" ({visible(rest.splitlines()[0])})" if found and rest else ""

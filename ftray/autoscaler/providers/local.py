@@ -28,6 +28,7 @@ import msgspec
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers.local_machine import EXIT_CODE, PROCESS
 from ftray.base.private_files import private_opener
+from ftray.base.tails import read_tail
 from ftray.raylet.session import dir_lock
 from ftray.raylet.session.folders import SessionError, checked_root, default_root, remove_tree
 from ftray.raylet.session.launcher import python_command
@@ -201,9 +202,4 @@ def _reason(folder: str) -> str:
 
 
 def _tail(folder: str, name: str) -> str:
-    try:
-        with open(os.path.join(folder, name), "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - OUTPUT_TAIL_BYTES))
-            return file.read().decode("utf-8", "replace")
-    except OSError:
-        return ""
+    return read_tail(os.path.join(folder, name), OUTPUT_TAIL_BYTES)

@@ -23,6 +23,7 @@ from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, M
 from ftray.autoscaler.providers import slurm_jobs
 from ftray.autoscaler.providers.slurm_jobs import Job, NodeOptions, Options
 from ftray.base.private_files import make_private_folder
+from ftray.base.tails import read_tail
 from ftray.operations.slurm.commands import NoAnswerError, SlurmError, call, one_line
 from ftray.raylet.session.launcher import python_command
 
@@ -140,10 +141,5 @@ class SlurmProvider:
         )
 
     def _last_line(self, path: str) -> str:
-        try:
-            with open(path, "rb") as log:
-                log.seek(max(0, os.fstat(log.fileno()).st_size - LOG_TAIL_BYTES))
-                line = log.read(LOG_TAIL_BYTES).decode(errors="replace").strip().rpartition("\n")[2]
-        except OSError:
-            return ""
+        line = read_tail(path, LOG_TAIL_BYTES).strip().rpartition("\n")[2]
         return f": {one_line(line.replace(self._access.token, '...'))}" if line else ""

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftray.base.tails import read_tail
 from ftray.chaos import compared_files
 from ftray.chaos.driver import Driver
 from ftray.chaos.scripts.launcher import CODE, Launch
@@ -154,13 +155,13 @@ class ScriptDriver(Driver):
         if self._end_ms is not None and code:
             text = f"{os.path.basename(self._workload.check)} ended with exit code {code}"
             code = 0
-            objection = (text, *_tail(self._checked).splitlines()[-ERROR_LINES:])
+            objection = (text, *read_tail(self._checked, ERRORS_BYTES).splitlines()[-ERROR_LINES:])
         output, log = self._streams()
         killed_output, killed_log = self._killed_streams
         observation = Observation(
             code,
             output,
-            _tail(self._logged) + _tail(self._errors),
+            read_tail(self._logged, ERRORS_BYTES) + read_tail(self._errors, ERRORS_BYTES),
             compared_files.read(self._workload.compare, os.getcwd(), self._workload.ignore, self._aliases()),
             (end_ms - self.begin_ms) / 1000,
             self._hang,
@@ -189,12 +190,6 @@ class ScriptDriver(Driver):
             self._kill()
             self.process.wait()
             self.running = False
-
-
-def _tail(path: Path) -> str:
-    with path.open("rb") as file:
-        file.seek(max(0, path.stat().st_size - ERRORS_BYTES))
-        return file.read().decode("utf-8", "replace")
 
 
 def _chunks(path: Path) -> Iterator[bytes]:

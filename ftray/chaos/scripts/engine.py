@@ -43,7 +43,7 @@ from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.chaos.verdicts.observation import Observation
 from ftray.cluster_utils import Cluster
-from ftray.raylet.session import checkpoint_copies, scratch
+from ftray.raylet.session import checkpoint_copies
 from ftray.raylet.session.machine import usable_cpus
 
 REFERENCES = 3
@@ -80,7 +80,6 @@ class ScriptEngine(Engine[ScriptDriver]):
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self._judge = Judge(users_check=bool(self.suite.workload.check))
-        self._root = ""
         self._watch: Watch
         self._snapshot: compared_files.Snapshot
         self._scripts: list[ScriptDriver] = []
@@ -98,14 +97,13 @@ class ScriptEngine(Engine[ScriptDriver]):
     # --- hooks of the engine ------------------------------------------------------------------------------------------
 
     def _with_cluster(self) -> None:
-        with scratch.folder() as self._root:
-            self._snapshot = compared_files.Snapshot(self.suite.workload.compare, os.getcwd(), self._root)
-            self._watch = Watch(self._root)
-            try:
-                super()._with_cluster()
-            finally:
-                self._snapshot.restore()
-                checkpoint_copies.remove_stand_ins(self._root)
+        self._snapshot = compared_files.Snapshot(self.suite.workload.compare, os.getcwd(), self._root)
+        self._watch = Watch(self._root)
+        try:
+            super()._with_cluster()
+        finally:
+            self._snapshot.restore()
+            checkpoint_copies.remove_stand_ins(self._root)
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
         return [*super()._hooks_of(name, trace), (HOOK, f"{name}:{self._root}")]
