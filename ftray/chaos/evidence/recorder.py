@@ -1,13 +1,14 @@
 """Reports what the program does in this interpreter, as facts.
 
-Role: shell. `Recorder` is a `TaskObserver`. The harness reports sleeps to it, and in the simulator the changes to
-files. A simulated interpreter has many processes, so all that is kept here is kept by pid.
+Role: shell. `Recorder` is a `TaskObserver`. The simulator reports the changes to files to it. A simulated
+interpreter has many processes, so all that is kept here is kept by pid.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,6 +23,7 @@ from ftray.base.wire.messages import ActorCreation, PushActorTask
 from ftray.chaos.evidence import variables
 from ftray.chaos.evidence.observing import Guard, observe
 from ftray.chaos.evidence.own_code import is_users
+from ftray.chaos.evidence.stand_in import StandIn
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
 from ftray.features.core import get_core
@@ -142,7 +144,21 @@ class Recorder(TaskObserver):
             self._timed_out ^= {pid}
             self._emit(Fact("timeout" if timed_out else "waited", self._callee()))
 
-    def slept(self, caller: FrameType) -> None:
+    def watch_sleeps(self) -> None:
+        """Starts to record the calls of `time.sleep`. The simulator has put a stand-in there already."""
+        current: Any = time.sleep
+        stand_in = current if isinstance(current, StandIn) else StandIn("time", "sleep", current)
+        sleep = stand_in.target
+        slept = self._guard(self._slept)
+
+        def watched(seconds: float, /) -> None:
+            slept(sys._getframe(2))  # beyond the stand-in
+            sleep(seconds)
+
+        stand_in.target = watched
+        vars(time)["sleep"] = stand_in
+
+    def _slept(self, caller: FrameType) -> None:
         """A driver that sleeps may be giving its calls the time to finish."""
         in_main = system.current_thread() is system.main_thread()
         if in_main and not self._callee() and is_users(caller.f_code.co_filename):

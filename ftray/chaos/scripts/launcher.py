@@ -9,9 +9,7 @@ import logging
 import os
 import runpy
 import sys
-import time
-from collections.abc import Callable, Iterable, Mapping
-from types import FrameType
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -98,24 +96,6 @@ def _mark_notices() -> None:
     logger.propagate = False
 
 
-class _Sleep:
-    """Stands in for `time.sleep`. Like that, it is pickled by name and does not become a method in a class."""
-
-    def __init__(self, slept: Callable[[FrameType], None]) -> None:
-        self.__module__ = "time"
-        self.__name__ = "sleep"
-        self.__qualname__ = "sleep"
-        self._slept = slept
-        self._sleep = time.sleep
-
-    def __call__(self, seconds: float, /) -> None:
-        self._slept(sys._getframe(1))
-        self._sleep(seconds)
-
-    def __reduce__(self) -> str:
-        return "sleep"
-
-
 def _pass_to_workers(hooks: HooksByNode) -> None:
     from ftray.api import lifecycle
     from ftray.features.core import core_or_none
@@ -151,7 +131,7 @@ def _prepare() -> Launch:
     if spec.worker_hooks:
         _pass_to_workers(spec.worker_hooks)
     if spec.watched:
-        vars(time)["sleep"] = _Sleep(guarded(watch_process(spec.watched).slept))
+        watch_process(spec.watched).watch_sleeps()
     _divert_prints(spec.printed)
     _mark_notices()
     continue_job(spec.killed_sessions)

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from ftray.chaos.evidence.stand_in import StandIn
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.user.inside import stand_ins
@@ -62,7 +63,7 @@ class Files:
         """The process that has locked each descriptor, and the descriptor's inode."""
         self._real_open = builtins.open
         self._write = os.write.target  # type: ignore[attr-defined]
-        builtins.open = io.open = stand_ins.StandIn("io", "open", self._open)
+        builtins.open = io.open = StandIn("io", "open", self._open)
         stand_ins.point("os", write=self._write_to_descriptor)
         stand_ins.point("fcntl", flock=self._lock, lockf=self._lock_range)
         self._databases = None if Databases is None else Databases(on_write)

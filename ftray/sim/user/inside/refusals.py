@@ -39,7 +39,7 @@ def install(refuse: Callable[[str], None]) -> None:
             if code.co_name == "<module>":
                 raise PermissionError(f"{name} cannot be simulated")
             module = frame.f_globals.get("__name__", "")
-            if not module.startswith("ftray.sim."):
+            if not module.startswith(("ftray.sim.", "ftray.chaos.")):
                 entry = f"{module}.{code.co_qualname.removesuffix('.__init__')}"
             frame = frame.f_back
         call = name if entry in ("", name) or frame is None or entry == "socket.socket" else f"{entry} (through {name})"

@@ -19,7 +19,6 @@ import re
 import resource
 import signal
 import sys
-import time
 import traceback
 from collections.abc import Callable
 from types import FrameType
@@ -154,7 +153,7 @@ class Run:
         self._comparer = RepeatComparer()
         observe(RepeatRecorder(self._comparer.add, self._calls.callee, self._triggers.is_aimed_at), self._guarded)
         observe(self._calls, self._guarded)
-        self._watch_sleeps(self._guarded(recorder.slept))
+        recorder.watch_sleeps()
         self._checkpoints = CheckpointDirectories(
             cluster.home.machine, folder, dict(order.downloads), lambda name: recorder.add("checkpoints", name)
         )
@@ -207,15 +206,6 @@ class Run:
                 self._refuse(f"{INTERNAL_ERROR}\n{traceback.format_exc()}")
 
         return wrapped
-
-    def _watch_sleeps(self, slept: Callable[[FrameType], None]) -> None:
-        sleep = time.sleep.target  # type: ignore[attr-defined]
-
-        def watched(seconds: float) -> None:
-            slept(sys._getframe(2))  # beyond the stand-in
-            sleep(seconds)
-
-        stand_ins.point("time", sleep=watched)
 
     def _drive(self) -> None:
         self._states.enter(self._process, "driver")  # It draws the same numbers with and without faults.

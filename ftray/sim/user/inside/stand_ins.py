@@ -1,8 +1,7 @@
 """Stand-ins for the standard library's clocks, randomness and process functions.
 
 Role: part of the simulated kernel. Libraries are imported once, before any run, and keep what they import by name or
-use as a default argument. So each such function is replaced early with an object whose target a run can change. Like a
-built-in function, it is pickled by name and does not become a method in a class.
+use as a default argument. So each such function is replaced early with an object whose target a run can change.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ import queue
 import sys
 from collections.abc import Callable
 from typing import Any
+
+from ftray.chaos.evidence.stand_in import StandIn
 
 NAMES = {
     "time": (
@@ -26,33 +27,6 @@ NAMES = {
     "uuid": "uuid4",
 }
 _KEPT = ("posix", "_thread", "_signal", "ftray.base.system")
-
-
-class StandIn:
-    def __init__(self, module: str, name: str, target: Callable[..., Any]) -> None:
-        self.__module__ = module
-        self.__name__ = name
-        self.__qualname__ = name
-        self.__doc__ = target.__doc__
-        self.real = self.target = target
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self.target(*args, **kwargs)
-
-    def __reduce__(self) -> str:
-        return self.__name__
-
-    def __repr__(self) -> str:
-        return repr(self.real)
-
-    # `threading.Lock` is a class, so programs use it in annotations and `isinstance`.
-    def __or__(self, other: object) -> Any:
-        return Any
-
-    __ror__ = __or__
-
-    def __instancecheck__(self, value: object) -> bool:
-        return isinstance(value, tuple(each for each in (self.real, self.target) if isinstance(each, type)))
 
 
 _all: dict[str, StandIn] = {}
