@@ -21,6 +21,9 @@ from pathlib import Path
 
 from ftray.sim.kernel.disk import FSYNC_MS, DiskFile, ReliableDisk, ReliableFiles, SimSyncing
 
+POLL_MS = 2.0
+"""The approximate poll interval for background syncs: the time base when there is no clock."""
+
 SECTOR_BYTES = 512
 
 
@@ -134,6 +137,27 @@ class Disk(ReliableDisk):
         return False
 
 
+class _Syncing(SimSyncing):
+    """Calls `complete` when it is first seen to be done. It also works for files without a clock."""
+
+    def __init__(self, files: SimFiles, complete: Callable[[], None]) -> None:
+        self._complete: Callable[[], None] | None = complete
+        self._polled_ms = 0.0
+        super().__init__(files)
+
+    def _now_ms(self) -> float:
+        return self._polled_ms if self._files.now_ms is None else super()._now_ms()
+
+    def done(self) -> bool:
+        self._polled_ms += POLL_MS
+        if not super().done():
+            return False
+        complete, self._complete = self._complete, None
+        if complete is not None:
+            complete()
+        return True
+
+
 class SimFiles(ReliableFiles):
     """One process's view of a `Disk`."""
 
@@ -167,7 +191,7 @@ class SimFiles(ReliableFiles):
         self._alive()
         file = self._open[fd]
         written = file.written
-        return SimSyncing(self, lambda: self._synced(file, max(0, len(file.undo) - (file.written - written))))
+        return _Syncing(self, lambda: self._synced(file, max(0, len(file.undo) - (file.written - written))))
 
     def _synced(self, file: _File, writes: int) -> None:
         """Completes a sync of the first `writes` writes."""
@@ -201,7 +225,7 @@ class SimFiles(ReliableFiles):
 
     def begin_sync_directory(self, path: Path) -> SimSyncing:
         self._alive()
-        return SimSyncing(self, self._directory_synced)
+        return _Syncing(self, self._directory_synced)
 
     def _directory_synced(self) -> None:
         if self.disk.fail_sync:

@@ -19,7 +19,7 @@ from ftray.base.wire.messages import Message, ToolReply
 from ftray.base.wire.node_queries import StartDrain
 from ftray.base.wire.queries import tool_query
 from ftray.base.wire.reactor import Link, Reactor
-from ftray.chaos.faults import INVOLVED, Fault
+from ftray.chaos.faults import Fault
 from ftray.raylet.node import Node
 from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.network import Direction
@@ -36,7 +36,6 @@ class Injector:
     def __init__(self, cluster: SimCluster) -> None:
         self.active = 0
         """Faults that are about to fire or have not ended."""
-        self.last_change_ms = 0.0
         self._cluster = cluster
         self._sim = cluster.sim
         self._draining: dict[Host, Node] = {}
@@ -44,7 +43,6 @@ class Injector:
     def _later(self, delay_ms: float, action: Callable[[], object]) -> None:
         def run() -> None:
             self.active -= 1
-            self.last_change_ms = self._sim.now_ms
             action()
 
         self.active += 1
@@ -84,18 +82,10 @@ class Injector:
     def _power_loss(self, fault: Fault, host: Host, where: Process | None) -> str:
         return self._crash(host, fault, True, fault.flag)
 
-    def _worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
-        if fault.target == INVOLVED and where is not None and where.alive and where.parent is not None:
-            return where
-        used = {process for process, core in self._cluster.cores() if core.runtime.job_id}
-        workers = [each for each in host.workers() if each in used] or host.workers()
-        return workers[fault.other % len(workers)] if workers else None
-
     def _kill_worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
-        worker = self._worker(fault, host, where)
-        if worker is not None:
-            worker.send_signal(SIGKILL)
-        return worker
+        if where is not None:
+            where.send_signal(SIGKILL)
+        return where
 
     # --- drains -------------------------------------------------------------------------------------------------------
 

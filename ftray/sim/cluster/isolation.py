@@ -61,8 +61,8 @@ def isolated[T](function: Callable[[], T], cpu_limit_s: float = CPU_LIMIT_S) -> 
     """Calls `function` in a child. Its result must be picklable. Raises RunAbortedError."""
     _import_runtime()
     reader, writer = os.pipe()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # The child uses no lock of the parent's other threads.
+    # The child uses no lock of the parent's other threads.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         pid = os.fork()
     if pid == 0:
         _run_child(function, writer, cpu_limit_s)

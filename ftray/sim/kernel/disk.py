@@ -16,8 +16,6 @@ from pathlib import Path
 import msgspec
 
 FSYNC_MS = (0.1, 0.4)
-POLL_MS = 2.0
-"""The approximate poll interval for background syncs: the time base when there is no clock."""
 
 
 class DiskFile(msgspec.Struct, eq=False):
@@ -59,14 +57,13 @@ class ReliableDisk:
 class SimSyncing:
     """See `ftray.gcs.files.Syncing`."""
 
-    def __init__(self, files: ReliableFiles, complete: Callable[[], None]) -> None:
+    def __init__(self, files: ReliableFiles) -> None:
         self._files = files
-        self._complete: Callable[[], None] | None = complete
-        self._polled_ms = 0.0
         self._end_ms = self._now_ms() + files.disk.draw_sync_ms()
 
     def _now_ms(self) -> float:
-        return self._polled_ms if self._files.now_ms is None else self._files.now_ms()
+        assert self._files.now_ms is not None
+        return self._files.now_ms()
 
     def wait(self, timeout_ms: float | None) -> None:
         left_ms = max(0.0, self._end_ms - self._now_ms())
@@ -76,13 +73,7 @@ class SimSyncing:
         self._files.spend_ms(timeout_ms)
 
     def done(self) -> bool:
-        self._polled_ms += POLL_MS
-        if self._now_ms() < self._end_ms:
-            return False
-        complete, self._complete = self._complete, None
-        if complete is not None:
-            complete()
-        return True
+        return self._now_ms() >= self._end_ms
 
 
 class ReliableFiles:
@@ -135,7 +126,7 @@ class ReliableFiles:
         self.spend_ms(self.disk.draw_sync_ms())
 
     def begin_sync(self, fd: int) -> SimSyncing:
-        return SimSyncing(self, lambda: None)
+        return SimSyncing(self)
 
     def close_later(self, fd: int) -> None:
         self.close(fd)
@@ -165,7 +156,7 @@ class ReliableFiles:
         self.spend_ms(self.disk.draw_sync_ms())
 
     def begin_sync_directory(self, path: Path) -> SimSyncing:
-        return SimSyncing(self, lambda: None)
+        return SimSyncing(self)
 
     def urandom(self, count: int) -> bytes:
         return self.disk.rng.randbytes(count)

@@ -8,6 +8,7 @@ processes.
 
 from __future__ import annotations
 
+import _threading_local
 import asyncio
 import queue
 import random
@@ -26,7 +27,7 @@ import trio
 from cloudpickle import cloudpickle
 
 from ftray.base import system
-from ftray.sim.kernel.threads import Local, RLock
+from ftray.sim.kernel.threads import RLock
 
 if TYPE_CHECKING:
     from ftray.sim.kernel.processes import Process
@@ -43,15 +44,15 @@ def redirect_libraries(scheduler: Scheduler) -> None:
         Timer=system.Timer,
         Lock=system.Lock,
         RLock=system.RLock,
-        local=Local,
+        local=_threading_local.local,
         get_ident=system.get_ident,
         current_thread=system.current_thread,
         main_thread=system.main_thread,
         _allocate_lock=system.Lock,
         _time=clock,
+        _start_joinable_thread=_refuse_real_thread,
     )
-    for name in {"_start_new_thread", "_start_joinable_thread"} & vars(threading).keys():
-        setattr(threading, name, _refuse_real_thread)
+    _replace(_threading_local, current_thread=system.current_thread)
     _replace(queue, SimpleQueue=system.SimpleQueue, time=clock)
     _replace(
         signal,

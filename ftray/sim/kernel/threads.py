@@ -163,28 +163,6 @@ class Timer(Thread):
             super().run()
 
 
-class Local:
-    """A simulated `threading.local`, without support for subclasses that define `__init__`."""
-
-    __slots__ = ("_values",)
-
-    def __init__(self) -> None:
-        object.__setattr__(self, "_values", {})
-
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return self._values[running.thread, name]
-        except KeyError:
-            raise AttributeError(name) from None
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        self._values[running.thread, name] = value
-
-    def __delattr__(self, name: str) -> None:
-        if self._values.pop((running.thread, name), self) is self:
-            raise AttributeError(name)
-
-
 def start_new_thread(target: Callable[..., object], args: tuple[Any, ...]) -> int | None:
     thread = Thread(target=target, args=args)
     thread.start()

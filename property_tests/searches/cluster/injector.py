@@ -30,7 +30,7 @@ majority of the heads, as many nodes as its shape says, and the one with the sca
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from signal import SIGKILL, SIGTERM
 
@@ -81,6 +81,7 @@ class ScenarioInjector(Injector):
         self.driver: Process | None = None
         """The driver, while its program runs."""
         self.driver_lost = False
+        self.last_change_ms = 0.0
         self.faults = list(faults)
         """The faults of the run. One that a message has set off has the name of its type."""
         self._waiting = dict(enumerate(faults))
@@ -109,6 +110,13 @@ class ScenarioInjector(Injector):
             messages.watch(self._on_message)
 
     # --- events -------------------------------------------------------------------------------------------------------
+
+    def _later(self, delay_ms: float, action: Callable[[], object]) -> None:
+        def run() -> None:
+            self.last_change_ms = self._sim.now_ms
+            action()
+
+        super()._later(delay_ms, run)
 
     def on_event(self, event: Event, step: int = 0, where: Process | None = None) -> None:
         for number, fault in list(self._waiting.items()):
@@ -323,8 +331,15 @@ class ScenarioInjector(Injector):
         self._counts["head"] += home in self._cluster.heads
         return self._crash(home, fault, fault.flag, False)
 
+    def _worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
+        if fault.target == INVOLVED and where is not None and where.alive and where.parent is not None:
+            return where
+        used = {process for process, core in self._cluster.cores() if core.runtime.job_id}
+        workers = [each for each in host.workers() if each in used] or host.workers()
+        return workers[fault.other % len(workers)] if workers else None
+
     def _kill_worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
-        worker = super()._kill_worker(fault, host, where)
+        worker = super()._kill_worker(fault, host, self._worker(fault, host, where))
         self._counts["worker"] += worker is not None
         return worker
 

@@ -7,7 +7,6 @@ with its subclasses, names and handling of exceptions.
 from __future__ import annotations
 
 import _thread
-import _threading_local
 import concurrent.futures.thread
 import copyreg
 import itertools
@@ -31,7 +30,7 @@ def install() -> None:
         setattr(Thread, name, vars(threads.Thread)[name])
     for name, value in (("start", _start), ("kernel_thread", None), ("__repr__", _describe)):
         setattr(Thread, name, value)
-    vars(threading).update(Thread=Thread, Timer=Timer, local=_threading_local.local)
+    vars(threading).update(Thread=Thread, Timer=Timer)
     vars(_thread).update(start_new_thread=threads.start_new_thread)
     stand_ins.point(
         "threading",
