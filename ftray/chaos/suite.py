@@ -35,6 +35,27 @@ LINES_MAX = 10_000
 FILE_BYTES_MAX = 1 << 20
 JITTER = 0.3
 """The fraction of their spacing by which faults may come early or late."""
+RANGES: dict[str, tuple[float, float]] = {
+    "duration_s": (0.1, DURATION_S_MAX),
+    "nodes": (1, 100),
+    "cpus": (1, 1024),
+    "gpus": (0, 1024),
+    "object_store_mb": (16, 1 << 20),
+    "recovery_ms": (0.001, DURATION_S_MAX * 1000),
+    "slower_max": (0.001, DURATION_S_MAX),
+    "budget_factor": (0.001, DURATION_S_MAX),
+    "memory_growth_mb": (1, 1 << 20),
+    "given_up_min": (0, FAULTS_MAX),
+    "drivers": (1, 20),
+    "rounds": (0, FAULTS_MAX),
+    "round_s": (0.1, DURATION_S_MAX),
+    "size_mb": (0, 1 << 20),
+    "hang_s": (0, DURATION_S_MAX),
+    "every_s": (0.01, DURATION_S_MAX),
+    "for_s": (0.001, DURATION_S_MAX),
+    "hits_min": (0, FAULTS_MAX),
+}
+"""The lowest and the highest value of each key with a number, in whichever table it is."""
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,12 +219,10 @@ def read(data: bytes) -> Suite:
 
 def checked(suite: Suite) -> Suite:
     """Validates a suite and normalizes its names. Raises ImpossibleError."""
-    _number(("duration_s",), suite.duration_s, 0.1, DURATION_S_MAX)
+    _check_ranges((), suite)
+    _check_ranges(("cluster",), suite.cluster)
     if suite.cluster.heads not in (1, 3, 5, 7):
         raise ImpossibleError(("cluster", "heads"), f"{suite.cluster.heads} heads: use 1, 3, 5 or 7")
-    _number(("cluster", "nodes"), suite.cluster.nodes, 1, 100)
-    _number(("cluster", "cpus"), suite.cluster.cpus, 1, 1024)
-    _number(("cluster", "gpus"), suite.cluster.gpus, 0, 1024)
     for name, amount in suite.cluster.resources.items():
         if name in (CPU, GPU):
             raise ImpossibleError(("cluster", "resources", name), f"{name}s have a key of their own: {name.lower()}s")
@@ -211,7 +230,6 @@ def checked(suite: Suite) -> Suite:
             parse_resources(None, None, None, {name: amount})
         except ValueError as error:
             raise ImpossibleError(("cluster", "resources", name), str(error)) from None
-    _number(("cluster", "object_store_mb"), suite.cluster.object_store_mb, 16, 1 << 20)
     for name, value in suite.cluster.config.items():
         _setting(name, value)
     workload = _workload(suite.workload)
@@ -221,11 +239,7 @@ def checked(suite: Suite) -> Suite:
     faults = [_fault(suite, line, spec) for line, spec in enumerate(suite.fault)]
     if sum(_count(suite, spec) for spec in faults) > ALL_FAULTS_MAX:
         raise ImpossibleError(("fault",), f"that would be more than {ALL_FAULTS_MAX:,} faults in total")
-    _number(("checks", "recovery_ms"), suite.checks.recovery_ms, 0.001, DURATION_S_MAX * 1000)
-    _number(("checks", "slower_max"), suite.checks.slower_max, 0.001, DURATION_S_MAX)
-    _number(("checks", "budget_factor"), suite.checks.budget_factor, 0.001, DURATION_S_MAX)
-    _number(("checks", "memory_growth_mb"), suite.checks.memory_growth_mb, 1, 1 << 20)
-    _number(("checks", "given_up_min"), suite.checks.given_up_min, 0, FAULTS_MAX)
+    _check_ranges(("checks",), suite.checks)
     _number(("checks", "given_up_max"), suite.checks.given_up_max, suite.checks.given_up_min, FAULTS_MAX)
     return msgspec.structs.replace(suite, fault=faults)
 
@@ -252,10 +266,7 @@ def _setting(name: str, value: float) -> None:
 
 def _workload(spec: WorkloadSpec) -> WorkloadSpec:
     _check_program(spec)
-    _number(("workload", "drivers"), spec.drivers, 1, 20)
-    _number(("workload", "rounds"), spec.rounds, 0, FAULTS_MAX)
-    _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
-    _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
+    _check_ranges(("workload",), spec)
     if spec.is_users and spec.size_mb:
         raise ImpossibleError(
             ("workload", "size_mb"), "size_mb does not apply to a script: pass the size in its arguments"
@@ -283,7 +294,6 @@ def _check_program(spec: WorkloadSpec) -> None:
 
 
 def _check_script_options(spec: WorkloadSpec) -> None:
-    _number(("workload", "hang_s"), spec.hang_s, 0, DURATION_S_MAX)
     for key in ("arguments", "compare", "ignore", "as_ray", "hang_s"):
         if getattr(spec, key) and not spec.is_users:
             raise ImpossibleError(("workload", key), f"only a script has {key}")
@@ -344,7 +354,7 @@ def _check_schedule(suite: Suite, here: Path, spec: FaultSpec, lasts: bool) -> N
     """Raises ImpossibleError if a fault's times do not fit the suite. `lasts`: whether the fault has a duration."""
     if spec.every_s is not None and spec.at_s:
         raise ImpossibleError((*here, "every_s"), "set every_s or at_s, not both")
-    _number((*here, "every_s"), spec.every_s, 0.01, DURATION_S_MAX)
+    _check_ranges(here, spec)
     if spec.every_s is not None and suite.duration_s / spec.every_s > FAULTS_MAX:
         raise ImpossibleError((*here, "every_s"), f"that would be more than {FAULTS_MAX:,} faults")
     if len(spec.at_s) > FAULTS_MAX:
@@ -353,11 +363,9 @@ def _check_schedule(suite: Suite, here: Path, spec: FaultSpec, lasts: bool) -> N
         if not 0 <= at_s <= suite.duration_s:
             reason = f"{at_s:g} s is not within the {suite.duration_s:g} s of the fault phase"
             raise ImpossibleError((*here, "at_s", index), reason)
-    _number((*here, "for_s"), spec.for_s, 0.001, DURATION_S_MAX)
     if lasts and spec.every_s is not None and spec.for_s > spec.every_s:
         reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they must not overlap"
         raise ImpossibleError((*here, "every_s"), reason)
-    _number((*here, "hits_min"), spec.hits_min, 0, FAULTS_MAX)
     if spec.hits_min is not None and spec.hits_min > (planned := _count(suite, spec)):
         raise ImpossibleError((*here, "hits_min"), f"{spec.hits_min} hits are required, but {planned} are planned")
 
@@ -367,6 +375,11 @@ def _known(path: Path, what: str, name: str, known: Any) -> str:
     if plain not in known:
         raise ImpossibleError(path, f"there is no {what} {name!r}{suggest_names(plain, known)}")
     return plain
+
+
+def _check_ranges(path: Path, table: msgspec.Struct) -> None:
+    for key in filter(RANGES.__contains__, table.__struct_fields__):
+        _number((*path, key), getattr(table, key), *RANGES[key])
 
 
 def _number(path: Path, value: float | None, low: float, high: float) -> None:
