@@ -7,8 +7,9 @@ Rule: names from users and programs are escaped, so they cannot move the cursor 
 
 from __future__ import annotations
 
+import shlex
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 from ftray.base.wire.text import visible
 from ftray.chaos import record
@@ -113,3 +114,12 @@ def _failures(run: Run) -> list[str]:
 
 def _lines(text: str) -> str:
     return "\n".join(map(visible, text.split("\n")))
+
+
+def command_line(words: Sequence[str], options: Iterable[tuple[str, object]], arguments: Sequence[str]) -> str:
+    """The command that repeats a run. An option whose value is True is a flag, and None or False leaves it out."""
+    line = list(words)
+    for option, value in options:
+        if value is not None and value is not False:
+            line += [option] if value is True else [option, str(value)]
+    return shlex.join([*line, "--", *arguments] if arguments else line)

@@ -16,7 +16,6 @@ import json
 import math
 import os
 import secrets
-import shlex
 import signal
 import sys
 from pathlib import Path
@@ -190,7 +189,7 @@ def run(
     from ftray.base.wire.text import shown
     from ftray.chaos.record import EXIT_CODES, encode
     from ftray.chaos.report import files
-    from ftray.chaos.terminal import Lines
+    from ftray.chaos.terminal import Lines, command_line
 
     if against is not None and not against.strip():  # for example, an unset shell variable
         raise click.BadParameter("it is empty", param_hint="--against")
@@ -211,14 +210,17 @@ def run(
         except OSError as error:
             raise click.UsageError(f"--report {report}: {error}") from None
     options = [
-        ("--seed", str(number)),
+        ("--seed", number),
         ("--suite", borrowed),
         ("--duration", None if duration is None else f"{duration:g}"),
         ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"),
         ("--against", against),
         ("--timeout", None if timeout is None else f"{timeout:g}"),
+        *(("--compare", each) for each in compare),
+        *(("--ignore", each) for each in ignore),
+        ("--as-ray", as_ray),
     ]
-    replay = _replay_command(name, suite is None, options, compare, ignore, as_ray, arguments)
+    replay = command_line(["ftray", "chaos", "run", *(["-m", name] if suite is None else [name])], options, arguments)
     if against is not None:
         _confirm_faults(against, as_json)
     engine = _engine(chosen, default_plan, duration is None)
@@ -243,32 +245,6 @@ def _suite_or_module(suite: str | None, module: str | None) -> str:
     if len(names) != 1:
         raise click.UsageError("name one suite, program or module (-m); a program's arguments go after --")
     return names[0]
-
-
-def _replay_command(
-    name: str,
-    is_module: bool,
-    options: Sequence[tuple[str, str | None]],
-    compare: Sequence[str],
-    ignore: Sequence[str],
-    as_ray: bool,
-    arguments: Sequence[str],
-) -> str:
-    """The command line that repeats a run. Options whose value is None are left out."""
-    words = ["ftray", "chaos", "run"]
-    words += ["-m", name] if is_module else [name]
-    for option, value in options:
-        if value is not None:
-            words += [option, value]
-    for pattern in compare:
-        words += ["--compare", pattern]
-    for pattern in ignore:
-        words += ["--ignore", pattern]
-    if as_ray:
-        words.append("--as-ray")
-    if arguments:
-        words += ["--", *arguments]
-    return shlex.join(words)
 
 
 def _progress_display(stack: contextlib.ExitStack) -> Watcher:

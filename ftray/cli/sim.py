@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from ftray.cli.options import Finite
-from ftray.cli.sim_options import batch_options, chosen_seeds, fault_numbers, seed_options
+from ftray.cli.options import Finite, json_option
+from ftray.cli.sim_options import chosen_seeds, fault_numbers, seed_range
 
 
 @click.group("sim")
@@ -34,7 +34,10 @@ def command() -> None:
 @command.command("run")
 @click.argument("words", nargs=-1, metavar="PROGRAM [-- ARGS]")
 @click.option("-m", "module", metavar="MODULE", help="Run a module as the program, like `python -m`.")
-@seed_options
+@click.option("--seeds", callback=seed_range, metavar="A..B", help="Which seeds to run, both ends included. [0..19]")
+@click.option(
+    "--seed", type=click.IntRange(min=0), help="Run one seed, and show its event log or the program's output."
+)
 @click.option(
     "--faults",
     metavar="KINDS",
@@ -61,7 +64,19 @@ def command() -> None:
 @click.option("--as-ray", is_flag=True, help="Make `import ray` mean ftray in the program.")
 @click.option("--only", callback=fault_numbers, metavar="NUMBERS", help="Keep only these faults, or none.")
 @click.option("--nodes", type=click.IntRange(1, 20), help="How many nodes. [2, or 1 if init() states resources]")
-@batch_options
+@click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs.")
+@click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=".",
+    show_default=True,
+    metavar="DIR",
+    help="Folder for failure files.",
+)
+@click.option("--twice", is_flag=True, help="Run each seed twice, with other hash seeds; compare traces.")
+@click.option("--jobs", type=click.IntRange(1, 256), help="Seeds run in parallel. [one per CPU]")
+@click.option("--fail-fast", is_flag=True, help="Stop at the first failure.")
+@json_option
 def run(words: tuple[str, ...], module: str | None, seeds: range | None, seed: int | None, **options: Any) -> None:
     """Run your program on a simulated cluster under faults.
 

@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 import json
 import os
-import shlex
 import signal
 import sys
 import time
@@ -23,6 +22,7 @@ import msgspec
 from ftray.base.wire.text import plain
 from ftray.chaos import aiming
 from ftray.chaos.report import files as report_files
+from ftray.chaos.terminal import command_line
 from ftray.raylet.session.machine import usable_cpus
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Program, SimulationError
@@ -66,18 +66,17 @@ def run_program(
         raise click.UsageError(str(error)) from None
 
     def command(*chosen: str) -> str:
-        given = {"--faults": faults, "--nodes": program.nodes, "--num-cpus": program.num_cpus}
-        if program.cpu_limit_s != Program.cpu_limit_s:
-            given["--cpu-seconds"] = program.cpu_limit_s
-        pairs = [
-            *given.items(),
-            *(("--compare", x) for x in program.compare),
-            *(("--ignore", x) for x in program.ignore),
+        given = [
+            ("--faults", faults),
+            ("--nodes", program.nodes),
+            ("--num-cpus", program.num_cpus),
+            ("--cpu-seconds", None if program.cpu_limit_s == Program.cpu_limit_s else program.cpu_limit_s),
+            *(("--compare", each) for each in program.compare),
+            *(("--ignore", each) for each in program.ignore),
+            ("--as-ray", as_ray),
         ]
-        flags = [str(word) for pair in pairs if pair[1] is not None for word in pair] + (["--as-ray"] if as_ray else [])
         target = ["-m", module] if module else [program.path]
-        arguments = ["--", *program.arguments] if program.arguments else []
-        return shlex.join(["ftray", "sim", "run", *target, *chosen, *flags, *arguments])
+        return command_line(["ftray", "sim", "run", *target, *chosen], given, program.arguments)
 
     def replay(seed: int, only: Sequence[int] | None) -> str:
         return command("--seed", str(seed), *([] if only is None else ["--only", ",".join(map(str, only)) or "none"]))

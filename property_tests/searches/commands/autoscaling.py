@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from ftray.cli.sim_options import chosen_seeds, run_options, seed_options
+from ftray.cli.sim_options import chosen_seeds
+from property_tests.searches.commands.options import run_options, seed_options
 
 
 @click.command("autoscaling")

@@ -11,8 +11,8 @@ from typing import Any
 import click
 
 from ftray.cli.options import Finite
-from ftray.cli.sim_options import batch_options, chosen_seeds, fault_numbers, seed_options
-from property_tests.searches.commands.options import fault_kinds
+from ftray.cli.sim_options import chosen_seeds, fault_numbers
+from property_tests.searches.commands.options import batch_options, fault_kinds, seed_options
 from property_tests.searches.commands.output import run_search
 from property_tests.searches.heads import schedules
 from property_tests.searches.heads.faults import KINDS, Fault

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from ftray.cli.sim_options import DEFAULT_SEEDS, batch_options, chosen_seeds, seed_options
-from property_tests.searches.commands.options import fault_kinds
+from ftray.cli.sim_options import DEFAULT_SEEDS, chosen_seeds
+from property_tests.searches.commands.options import batch_options, fault_kinds, seed_options
 
 
 def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, ...] | None:

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from ftray.cli.sim_options import chosen_seeds, run_options, seed_options
-from property_tests.searches.commands.options import fault_kinds
+from ftray.cli.sim_options import chosen_seeds
+from property_tests.searches.commands.options import fault_kinds, run_options, seed_options
 
 
 def _kinds(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, ...]:
