@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import statistics
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -59,16 +60,12 @@ class LoadSamples:
 
     def mean(self, begin_ms: float, end_ms: float) -> float:
         """The mean load in that time; at least 1."""
-        total = covered_ms = 0.0
-        later: tuple[float, float] | None = None
-        for at_ms, load in reversed(self._samples):
-            if later is not None and (span_ms := min(later[0], end_ms) - max(at_ms, begin_ms)) > 0:
-                total = total + span_ms * later[1]
-                covered_ms = covered_ms + span_ms
-            if at_ms <= begin_ms:
-                break
-            later = at_ms, load
-        return total / covered_ms if covered_ms else 1.0
+        spans_ms = [
+            max(0.0, min(until_ms, end_ms) - max(since_ms, begin_ms))
+            for (since_ms, _), (until_ms, _) in itertools.pairwise(self._samples)
+        ]
+        loads = [load for _, load in self._samples][1:]
+        return statistics.fmean(loads, spans_ms) if any(spans_ms) else 1.0
 
 
 def _parts(target: str) -> set[str]:

@@ -9,7 +9,6 @@ those of the network real.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from ftray.chaos import layer
@@ -21,18 +20,10 @@ from ftray.raylet.session import scratch
 class LayeredCluster(Cluster):
     """A `Cluster` with the fault layer. `hooks` gives extra hooks for each process."""
 
-    def __init__(
-        self,
-        heads: int = 3,
-        nodes: int = 0,
-        *,
-        hooks: Callable[[str], list[tuple[str, str]]] = lambda name: [],
-        **more: Any,
-    ) -> None:
+    def __init__(self, heads: int = 3, nodes: int = 0, **more: Any) -> None:
         self.board = self._new_board(scratch.make())
-        self._extra_hooks = hooks
         try:
-            super().__init__(heads, nodes, hooks=self.hooks_of, **more)
+            super().__init__(heads, nodes, **more)
         except BaseException:
             self._clean_up()
             raise
@@ -42,7 +33,7 @@ class LayeredCluster(Cluster):
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
         """The hooks for a member's processes, including the drivers on its node."""
-        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._extra_hooks(name)]
+        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *super().hooks_of(name)]
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """Connects like `Cluster.connect`. This process shares the faults of the first node."""

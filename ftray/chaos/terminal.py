@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import shlex
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from ftray.base.wire.text import visible
@@ -73,11 +74,9 @@ def state(run: Run, now_ms: float) -> list[tuple[str, str]]:
     """The rows of the live status, as (name, value)."""
     rows = [("phase", f"{run.phases[-1].name}, {_progress(run, now_ms)}")] if run.phases else []
     if run.faults:
-        made: dict[tuple[str, str], tuple[int, int]] = {}
-        for fault in run.faults:
-            before, planned = made.get((fault.kind, fault.target), (0, 0))
-            made[fault.kind, fault.target] = (before + (fault.at_ms is not None), planned + 1)
-        rows.append(("faults", ", ".join(f"{' '.join(name)} {a} of {b}" for name, (a, b) in made.items())))
+        planned = Counter(f"{fault.kind} {fault.target}" for fault in run.faults)
+        made = Counter(f"{fault.kind} {fault.target}" for fault in run.faults if fault.at_ms is not None)
+        rows.append(("faults", ", ".join(f"{name} {made[name]} of {count}" for name, count in planned.items())))
     if run.samples:
         rows += [(run.counted, _throughput(run, "tasks")), ("writes", _throughput(run, "writes"))]
         rows.append(("failures", ", ".join(_failures(run)) or "none"))

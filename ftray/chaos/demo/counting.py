@@ -73,8 +73,7 @@ def words(source: bytes) -> list[str]:
 def identifiers(source: bytes) -> list[str]:
     """The names in Python source that are not keywords, in the order of the text."""
     found = []
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # newer tokenizers warn about their input
+    with warnings.catch_warnings(action="ignore"):  # The tokenizer warns about its input.
         try:
             for token in tokenize.tokenize(io.BytesIO(source).readline):
                 if token.type == tokenize.NAME and not keyword.iskeyword(token.string):

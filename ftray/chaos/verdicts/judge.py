@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from ftray.base.wire.text import counted
 from ftray.chaos.record import NOT_CHECKED, READ_ONLY, RESULTS, Check, Diagnosis
 from ftray.chaos.verdicts import file_sets, repeats, restarts, written
 from ftray.chaos.verdicts.comparison import Difference, Expectation
@@ -290,7 +291,7 @@ class Judge:
         if not compared and not self._users_check and not asserts:
             return self._nothing_compared(len(disturbed), details)
         evidence = self._evidence(compared, asserts)
-        return Check(RESULTS, "held", f"{_runs(len(disturbed))} under faults {evidence}", details)
+        return Check(RESULTS, "held", f"{counted(len(disturbed), 'run')} under faults {evidence}", details)
 
     def _unchecked_calls(self) -> Iterator[str]:
         if used := self.facts.of("checkpoints"):
@@ -325,7 +326,7 @@ class Judge:
     def _nothing_compared(self, disturbed_count: int, details: list[str]) -> Check:
         silent = not any(each.output.size_bytes or each.log.size_bytes or each.files for each in self.references)
         why = "the program prints nothing" if silent else "nothing in the output is the same in all undisturbed runs"
-        ended = f"{_runs(disturbed_count)} under faults ended with exit code 0"
+        ended = f"{counted(disturbed_count, 'run')} under faults ended with exit code 0"
         advice = "Print or assert the results, or name the files that hold them with --compare."
         return Check(RESULTS, "undecided", f"{NOT_CHECKED}{why}; {ended}", [*details, advice])
 
@@ -339,7 +340,7 @@ class Judge:
         if asserts:
             parts.append("passed the function's assertions")
         if compared:
-            parts.append(f"matched {_runs(len(self.references))} without faults in {', '.join(compared)}")
+            parts.append(f"matched {counted(len(self.references), 'run')} without faults in {', '.join(compared)}")
         return " and ".join(parts)
 
     def _doubt(self, disturbed: Sequence[Trial]) -> str:
@@ -369,12 +370,8 @@ def _failed_check(failed: Sequence[tuple[Trial, Finding]], disturbed_count: int)
     where = f"{trial.label or 'a run'}, after: {'; '.join(hit.text for hit in trial.hits[-5:])}"
     details = [where, *finding.details]
     if len(failed) > 1:
-        details.append(f"{len(failed):,} of {_runs(disturbed_count)} under faults failed")
+        details.append(f"{len(failed):,} of {counted(disturbed_count, 'run')} under faults failed")
     return Check(RESULTS, "failed", finding.text, details)
-
-
-def _runs(count: int) -> str:
-    return f"{count:,} run{'s' if count != 1 else ''}"
 
 
 def _sum(lines: list[str]) -> int:
