@@ -107,6 +107,13 @@ class Scaler:
             == (now.resources, now.labels, now.object_store_bytes, now.options)
         ]
 
+    def _above_minimums(self) -> tuple[set[str], Counter[str]]:
+        """The ids of the launches that count towards a minimum, and by how many each type exceeds its own."""
+        counted = self._up_to_date()
+        spare = _count(counted)
+        spare.subtract({each.name: each.min_nodes for each in self.stored.spec.node_types})
+        return {each.record.launch_id for each in counted}, spare
+
     def _make_plan(self, survey: Survey, now_ms: float, limit: int | None = None) -> Plan:
         launches = self.launches
         spec = self.stored.spec
@@ -159,9 +166,7 @@ class Scaler:
         spec = self.stored.spec
         needed = self._plan.needed
         before = self._unused_since_ms
-        counted = {each.record.launch_id: each for each in self._up_to_date()}
-        spare = _count(counted.values())
-        spare.subtract({each.name: each.min_nodes for each in spec.node_types})
+        counted, spare = self._above_minimums()
         self._unused_since_ms = {}
         yielding: list[Tracked] = []
         for launch in sorted(self._staying(), key=lambda each: each.node is not None):
@@ -209,9 +214,7 @@ class Scaler:
         if not due or self._is_unsettled(survey):
             return
         staying = {each.record.launch_id: each for each in self._staying()}
-        counted = {each.record.launch_id: each for each in self._up_to_date()}
-        spare = _count(counted.values())
-        spare.subtract({each.name: each.min_nodes for each in spec.node_types})
+        counted, spare = self._above_minimums()
         kept = set(self._plan.needed)
         memory = dict(survey.spare_bytes)
         free = self._room_on_remaining_nodes(survey, staying)

@@ -189,15 +189,12 @@ class _Finder:
         if name == "ray" or name.startswith("ray."):
             return _find(name) or _explain_absence(name)
         if name in PATCHES and not name.startswith("ftray"):
-            return _adapted_library(name, path)
+            return _adapting(PathFinder.find_spec(name, path))
         if not name.startswith("ftray."):
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is not None:
-            if _is_adapted(name):
-                loader: Any = _Adapting(spec.loader)
-                spec.loader = loader
-            return spec
+            return _adapting(spec) if _is_adapted(name) else spec
         if name.startswith("ftray.compat."):
             return None
         as_ray = name.removeprefix("ft")
@@ -213,8 +210,7 @@ class _Finder:
         return (AliasDistribution(),)
 
 
-def _adapted_library(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
-    spec = PathFinder.find_spec(name, path)
+def _adapting(spec: ModuleSpec | None) -> ModuleSpec | None:
     if spec is not None:
         loader: Any = _Adapting(spec.loader)
         spec.loader = loader

@@ -17,10 +17,9 @@ import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, ProviderError
 from ftray.autoscaler.providers import kubernetes_pods as pods
-from ftray.autoscaler.providers.kubernetes_pods import Json, NodeOptions, Options
-from ftray.autoscaler.spec import NodeType
+from ftray.autoscaler.providers.kubernetes_pods import Json, NodeOptions, Options, implied_labels
 
-__all__ = ["NodeOptions", "Options", "create"]
+__all__ = ["NodeOptions", "Options", "create", "implied_labels"]
 
 NAMESPACE_FILE = "/var/run/secrets/kubernetes.io/serviceaccount/namespace"
 LIST_TIMEOUTS = 6
@@ -195,7 +194,3 @@ def _load_credentials(config: Any, options: Options, configuration: Any) -> str:
     contexts, current = config.list_kube_config_contexts(path)
     chosen = next((each for each in contexts if each["name"] == options.context), current)
     return str(chosen["context"].get("namespace") or "default")
-
-
-def implied_labels(options: Options, node_type: NodeType) -> dict[str, str]:
-    return pods.implied_labels(options, node_type)

@@ -16,12 +16,10 @@ def honour_in_init(lifecycle: Any) -> None:
     @functools.wraps(own)
     def init(address: str | None = None, **options: Any) -> Any:
         named = os.environ.get("RAY_ADDRESS", "").strip()
-        if address == "auto" and os.environ.get("FTRAY_ADDRESS"):
+        if address in (None, "auto") and os.environ.get("FTRAY_ADDRESS"):
             return own(None, **options)
         # A URL is meant for the jobs API.
         if named and not named.startswith(_HTTP) and address in (None, "auto") and not options.get("local_mode"):
-            if os.environ.get("FTRAY_ADDRESS"):
-                return own(None, **options)
             try:
                 return own(named, **options)
             except Exception as error:

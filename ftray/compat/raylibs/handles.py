@@ -12,7 +12,6 @@ from ftray.api.cancel import cancel
 from ftray.api.generators import ObjectRefGenerator
 from ftray.api.objects import ObjectRef, wait
 from ftray.owner.tasks.actor_calls import PENDING
-from ftray.worker.execution.generators import yield_results
 
 
 class StreamingGeneratorStats(NamedTuple):
@@ -67,16 +66,11 @@ def cancel_without_actor_ids(module: ModuleType) -> None:
         module.OpTask._cancel = cancel_task
 
 
-def add_methods() -> None:
-    methods: dict[type, dict[str, Any]] = {
-        ObjectRefGenerator: {
-            "_next_sync": _next_sync,
-            "_stream_exhausted": ObjectRefGenerator.is_finished,
-            "_generator_ref": property(ObjectRefGenerator.completed),
-        },
-        ActorHandle: {"_get_local_state": _get_local_state},
-    }
-    for cls, added in methods.items():
-        for name, method in added.items():
-            setattr(cls, name, method)
-    yield_results["ray.data"] = StreamingGeneratorStats
+METHODS: dict[type, dict[str, Any]] = {
+    ObjectRefGenerator: {
+        "_next_sync": _next_sync,
+        "_stream_exhausted": ObjectRefGenerator.is_finished,
+        "_generator_ref": property(ObjectRefGenerator.completed),
+    },
+    ActorHandle: {"_get_local_state": _get_local_state},
+}

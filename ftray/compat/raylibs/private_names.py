@@ -15,6 +15,7 @@ from typing import Any
 
 from ftray.compat.raylibs import handles, helpers
 from ftray.compat.substitutes.common_utils import env_integer
+from ftray.worker.execution.generators import yield_results
 
 TPU_FUNCTIONS = (
     "SlicePlacementGroup", "get_current_pod_name", "get_num_tpu_slices", "get_tpu_coordinator_env_vars",
@@ -51,7 +52,14 @@ def add(new_modules: Mapping[str, Mapping[str, Any]], added_names: Mapping[str, 
         setattr(import_module(parent), child, module)
 
 
+def add_methods(methods: Mapping[type, Mapping[str, Any]]) -> None:
+    for cls, added in methods.items():
+        for name, method in added.items():
+            setattr(cls, name, method)
+
+
 def add_all() -> None:
     add(NEW_MODULES, ADDED_NAMES)
-    handles.add_methods()
+    add_methods(handles.METHODS)
+    yield_results["ray.data"] = handles.StreamingGeneratorStats
     import_module("ray._private.log").generate_logging_config()

@@ -56,8 +56,7 @@ def missing_names(ray_folder: str, library: str) -> list[str]:
             elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 defined.add(node.name)
     used.update(f"ray.{methods[name]}.{name}" for name in (attributes - defined) & methods.keys())
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         found = [look_up(name) for name in sorted(used) if not _is_exempt(name)]
     return sorted({each.name for each in found if isinstance(each, Missing)})
 
@@ -78,8 +77,7 @@ def _modules(folder: str) -> Iterator[ast.Module]:
 def _parse(path: str) -> ast.Module:
     """Parses a module. The result is empty for a file that this Python could not import either."""
     try:
-        with open(path, "rb") as source, warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with open(path, "rb") as source, warnings.catch_warnings(action="ignore"):
             return ast.parse(source.read())
     except OSError, SyntaxError, ValueError:
         return ast.Module([], [])

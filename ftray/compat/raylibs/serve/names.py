@@ -8,7 +8,7 @@ from typing import Any
 
 from ftray.api.generators import ObjectRefGenerator
 from ftray.compat.raylibs import helpers
-from ftray.compat.raylibs.private_names import add
+from ftray.compat.raylibs.private_names import add, add_methods
 from ftray.compat.raylibs.serve import commands, placement, replica_grpc, step_functions, streams
 from ftray.owner.shell.objects.refs import ObjectRef
 
@@ -74,6 +74,4 @@ METHODS: dict[type, dict[str, Any]] = {
 
 def add_all() -> None:
     add(NEW_MODULES, ADDED_NAMES)
-    for cls, methods in METHODS.items():
-        for name, method in methods.items():
-            setattr(cls, name, method)
+    add_methods(METHODS)
