@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from chaos.workloads.base import OWNER
+from chaos.workloads.fault_log import FaultLog, LoggedFault
 from ftray.chaos import injector
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError
 from ftray.chaos.target import FaultContext, name_of
 from ftray.chaos.trace import CONSTRUCTOR
-from ftray.chaos.workloads.base import OWNER
-from ftray.chaos.workloads.fault_log import FaultLog, LoggedFault
 
 
 class WorkloadCampaign(Campaign):

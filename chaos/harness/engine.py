@@ -16,13 +16,13 @@ from chaos.harness import machines
 from chaos.harness.campaign import WorkloadCampaign
 from chaos.harness.namespaces import NamespaceCluster
 from chaos.harness.program import DriverSpec, Program
+from chaos.workloads.base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 from ftray.chaos import task_marks
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.engine import GONE_S, Engine, InvalidRunError
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check
 from ftray.chaos.target import FaultContext
-from ftray.chaos.workloads.base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 from ftray.cluster_utils import Cluster
 
 CONVERGE_ROUNDS = 4

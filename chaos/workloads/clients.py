@@ -15,9 +15,8 @@ from ftray.chaos.checkers.history import Recorder, Value
 from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import Model
 from ftray.chaos.trace import clock_ms
-from ftray.chaos.workloads.base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 
-from .base import WorkloadContext, WrongResultError
+from .base import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED, WorkloadContext, WrongResultError
 
 
 class UnknownOutcomeError(Exception):

@@ -18,13 +18,13 @@ import ftray
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import CasRegister, ExactlyOnceCounter, FifoQueue
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.fault_log import FaultLog
 from ftray.exceptions import ActorDiedError, NodeDiedError, OutOfMemoryError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from .base import Workload, WorkloadContext
 from .clients import Clients, UnknownOutcomeError
+from .fault_log import FaultLog
 
 CLIENTS = 4
 CALLS = 40

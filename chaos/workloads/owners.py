@@ -13,11 +13,10 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import clock_ms, mark_resumed, traced
-from ftray.chaos.workloads.base import OWNER
-from ftray.chaos.workloads.fault_log import FaultLog
 from ftray.exceptions import ObjectLostError
 
-from .base import Workload, WorkloadContext, WrongResultError
+from .base import OWNER, Workload, WorkloadContext, WrongResultError
+from .fault_log import FaultLog
 
 STEPS = 15
 KEPT = 4

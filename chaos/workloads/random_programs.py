@@ -22,10 +22,10 @@ from ftray.base.config import Config
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.fault_log import FaultLog, LoggedFault
 from ftray.features.core import get_core
 
 from .base import Workload, WorkloadContext, WrongResultError
+from .fault_log import FaultLog, LoggedFault
 
 AFTERMATH_MS = 500.0
 """How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""
