@@ -6,6 +6,7 @@ Role: shell, on the user's thread. It compares the digests of their pickles.
 Rules
 - Comparisons that find no change have a budget of time. Each line of the program has its own, and a second one for its
   calls that follow a `get` or `wait`. So only a loop that has long left a value alone can miss a change.
+- While that budget is spent, a call compares only samples of the buffers, from a further budget.
 - A change that is missed is found by the next comparison.
 
 Rejected: comparing at every call (many tasks that share one large table would each pay for its size).
@@ -14,6 +15,7 @@ Rejected: comparing at every call (many tasks that share one large table would e
 from __future__ import annotations
 
 import logging
+import sys
 from math import inf
 from pickle import PickleBuffer
 from typing import Any, NamedTuple
@@ -37,11 +39,14 @@ CHANGES_MAX = 100
 """A large value is followed through this many changes of length, or changes in a row. Sending it again with each call
 would take quadratic time."""
 LARGE_BYTES = 64 << 10
+SAMPLE_BYTES = 1024
 _CONSTANT_PACKAGES = frozenset(("ftray", "logging", "re", "typing", "zoneinfo"))
 
 
 class Digest(NamedTuple):
-    hash: bytes
+    hash_of_buffers: bytes
+    hash_of_samples: bytes
+    """It covers the pickle itself, and samples of the buffers."""
     size_bytes: int
 
 
@@ -49,8 +54,8 @@ class Pace:
     """When the contents of one variable are compared. It outlasts the variable's values."""
 
     def __init__(self) -> None:
-        self.due_s: dict[tuple[str, bool], float] = {}
-        """By line, and by whether the call follows a wait: the time until which the budget is spent."""
+        self.due_s: dict[tuple[str, bool, bool], float] = {}
+        """Until when each budget is spent: by line, whether the call follows a wait, and whether it takes samples."""
         self.waits = 0
         self.changes_in_a_row = 0
 
@@ -83,13 +88,16 @@ class Contents:
         if self.changed or pace.changes_in_a_row >= CHANGES_MAX:
             return not self.changed
         waits = process.core.runtime.waits if process.core else 0
-        kind = call_site(), waits != pace.waits
-        pace.waits = waits
+        line = call_site()
         began_s = system.monotonic()
-        due_s = max(pace.due_s.get(kind, -inf), began_s - BUDGET_S / TIME_SHARE)
-        if began_s >= due_s:
-            self.changed = {key for key, (value, digest) in self.values.items() if _differs(value, digest)}
-            pace.due_s[kind] = -inf if self.changed else due_s + (system.monotonic() - began_s) / TIME_SHARE
+        for samples in (False, True):
+            kind = line, waits != pace.waits, samples
+            if began_s >= (due_s := pace.due_s.get(kind, -inf)):
+                self.changed = {key for key, (value, digest) in self.values.items() if _differs(value, digest, samples)}
+                due_s = max(due_s, began_s - BUDGET_S / TIME_SHARE) + (system.monotonic() - began_s) / TIME_SHARE
+                pace.due_s[kind] = -inf if self.changed else due_s
+                break
+        pace.waits = waits
         is_costly = self.changed and sum(self.values[key][1].size_bytes for key in self.changed) > LARGE_BYTES
         pace.changes_in_a_row = pace.changes_in_a_row + 1 if is_costly else 0
         if pace.changes_in_a_row == CHANGES_MAX:
@@ -115,39 +123,63 @@ def may_change(kind: Any) -> bool:
     return not (is_immutable or is_named or package in _CONSTANT_PACKAGES or kind in (bytes, frozenset, range, object))
 
 
-def _differs(value: Any, digest: Digest) -> bool:
+def _differs(value: Any, digest: Digest, only_samples: bool) -> bool:
     """A value that can no longer be pickled, or whose pickles vary by themselves, counts as unchanged."""
-    present = _digest_of(value)
-    return present not in (None, digest) and present == _digest_of(value)
+    present = _digest_of(value, only_samples)
+    if present is None or (present.hash_of_samples == digest.hash_of_samples if only_samples else present == digest):
+        return False
+    return present == _digest_of(value, only_samples)
 
 
-def _digest_of(value: Any) -> Digest | None:
-    sink = _Sink()
+def _digest_of(value: Any, only_samples: bool = False) -> Digest | None:
+    sink = _Sink(only_samples)
     context.is_for_digest = True
     try:
-        _Pickler(sink, sink.add_buffer).dump(value)
+        pickler = _Pickler(sink, sink.add_buffer)
+        pickler.sink = sink
+        pickler.dump(value)
     except Exception as error:
         if raised_by_handler(error):
             raise
         return None
     finally:
         context.is_for_digest = False
-    return Digest(sink.hash.digest(), sink.size_bytes)
+    return Digest(sink.buffers.digest(), sink.stream.digest(), sink.size_bytes)
 
 
 class _Sink:
-    def __init__(self) -> None:
-        self.hash = xxh3_128()
+    def __init__(self, only_samples: bool) -> None:
+        self._only_samples = only_samples
+        self.stream = xxh3_128()
+        self.buffers = xxh3_128()
         self.size_bytes = 0
 
     def write(self, data: bytes | memoryview) -> None:
-        self.hash.update(data)
+        self.stream.update(data)
         self.size_bytes += len(data)
 
     def add_buffer(self, buffer: PickleBuffer) -> None:
-        self.write(buffer.raw())
+        data = buffer.raw()
+        self.stream.update(data[:: len(data) // SAMPLE_BYTES | 1].tobytes())  # An odd step meets each byte of an item.
+        self.size_bytes += len(data)
+        if not self._only_samples:
+            self.buffers.update(data)
+
+    def add_scattered(self, array: Any) -> None:
+        """Takes an array that is not contiguous, which `pickle` would copy."""
+        self.stream.update(array.flat[:: array.size // SAMPLE_BYTES | 1].tobytes())
+        self.size_bytes += array.nbytes
+        if not self._only_samples:
+            self.buffers.update(array.tobytes())
 
 
 class _Pickler(ValuePickler):
+    sink: _Sink
+
     def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None) and not (
+            obj.flags.forc or obj.dtype.hasobject
+        ):
+            self.sink.add_scattered(obj)
+            return tuple, ((obj.shape, obj.dtype),)
         return (bytes, (obj.binary(),)) if type(obj) is ObjectRef else super().reducer_override(obj)

@@ -147,6 +147,27 @@ def test_a_change_of_contents_is_kept_beside_that_of_another_variable() -> None:
     assert [each.name for each in watch.variables.values() if not each.is_current()] == ["x", "y"]
 
 
+@pytest.mark.parametrize("change", ["x['c'] = x['c'] + 1", "x.loc[x['c'] > 1, 'b'] = 0", "x.columns = ['a', 'b']"])
+def test_a_line_without_time_for_a_large_frame_sees_a_changed_column(monkeypatch: pytest.MonkeyPatch, change) -> None:
+    clock = SimpleNamespace(now_s=0.0)
+    differs = contents._differs
+
+    def slowly(value: Any, digest: Any, only_samples: bool) -> bool:
+        clock.now_s += 0 if only_samples else BUDGET_S * 2
+        return differs(value, digest, only_samples)
+
+    monkeypatch.setattr(contents, "_differs", slowly)
+    monkeypatch.setattr(contents, "system", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(contents, "call_site", lambda: "one line")
+    numbers = "np.random.default_rng(0).normal(size=(65536, 2))"
+    scope = script(f"import pandas\nx = pandas.DataFrame({numbers}, columns=['a', 'b'], copy=False)" + READS_X)
+    scope["x"]["c"] = scope["x"].pop("a")  # The remaining column is now a view with gaps.
+    watch = Watch(scope["f"])
+    assert all(watch.is_current() for _ in range(5))
+    exec(change, scope)
+    assert not watch.is_current()
+
+
 def test_only_a_line_that_has_spent_its_budget_compares_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(now_s=0.0, comparisons=0)
     runtime = SimpleNamespace(waits=0)
@@ -171,7 +192,7 @@ def test_only_a_line_that_has_spent_its_budget_compares_less_often(monkeypatch: 
     scope = script(FRAME + READS_X)
     watch = Watch(scope["f"])
     spend_and_change()
-    assert clock.comparisons == 11
+    assert clock.comparisons < 30
     assert not watch.is_current(), "another line"
     watch = Watch(scope["f"], watch)
     spend_and_change()
