@@ -203,7 +203,9 @@ class Watch:
         sources = Watch(cache.value, only_lists=True)
         for function in self._functions:
             for name in set(cache.names).intersection(names_changed_by(function)):
-                uses, others = reads_to_fill(function.__code__, name)
+                if (reads := reads_to_fill(function.__code__, name)) is None:
+                    return self.variables
+                uses, others = reads
                 for used, step in uses:
                     sources._add_variable(function.__globals__, used, step=step)
                 for each in self.variables.values():

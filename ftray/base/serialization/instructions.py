@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Iterator
+from itertools import pairwise
 from opcode import opmap
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
@@ -76,12 +77,15 @@ def _changes(code: CodeType) -> tuple[tuple[str, int], ...]:
 
 
 @functools.lru_cache(maxsize=1024)
-def reads_to_fill(code: CodeType, name: str) -> tuple[tuple[Use, ...], frozenset[str]]:
-    """What code reads to give a name its value: the globals, and the closure variables and attributes."""
+def reads_to_fill(code: CodeType, name: str) -> tuple[tuple[Use, ...], frozenset[str]] | None:
+    """What code reads to give a name its value: the globals, and the closure variables and attributes. It is None if
+    the code calls a local variable, which may read anything."""
     changes = [(each, offset) for each in codes_of(code) for changed, offset in _changes(each) if changed == name]
     steps = [step for each, offset in changes for step in _filling_steps(_steps(each), offset)]
     inner = [each for step in steps if type(step.argval) is CodeType for each in codes_of(step.argval)]
     steps += [step for each in inner for step in _steps(each)]
+    if any("LOAD_FAST" in step.opname and after.opname == "PUSH_NULL" for step, after in pairwise(steps)):
+        return None
     others = frozenset(each.argval for each in steps if each.opname in ("LOAD_DEREF", "LOAD_ATTR"))
     return _uses_in(steps), others
 

@@ -242,6 +242,16 @@ cache = {}
 def f(): return cache.setdefault("model", [each + suffix for each in "ab"])
 for suffix in "xyx": cache.clear(); call()
 """,
+    "cache that is filled by an argument": """
+class Store:
+    def __init__(self): self.memo = {}
+    def get(self, key, make):
+        if key not in self.memo: self.memo[key] = make()
+        return self.memo[key]
+store = Store()
+def f(): return store.get("sum", lambda: sum(data))
+for data in ([1, 2], [10, 20]): store.memo.clear(); call()
+""",
     "cache in a class": """
 class Job:
     model = None
