@@ -217,8 +217,9 @@ def _loops_around(frame: FrameType) -> list[CodeLoop]:
 def _rounds(stack: Stack) -> Iterator[bytes]:
     """Digests of the values that tell this call from others at its place; none if nothing repeats it.
 
-    These are the item of a queue's block, the variables of the `for` loops around it, and the plain data among the
-    arguments below those. Below any other repetition, they are all arguments.
+    These are the item of a queue's block, the variables of the `for` loops around it, the lengths of the containers
+    that these loops read, and the plain data among the arguments below them. Below any other repetition, they are all
+    arguments.
     """
     if (block := current_block.get()) is not None:
         yield block.item_id
@@ -236,6 +237,8 @@ def _rounds(stack: Stack) -> Iterator[bytes]:
         is_in_loop |= bool(loops)
         for name in names:
             yield _digest(frame.f_locals.get(name))
+        sources = [frame.f_locals.get(name) for loop in loops for name in loop.sources if name not in names]
+        yield from (b"%d" % len(each) for each in sources if isinstance(each, list | tuple | dict | set))
         by_arguments |= "map" in frame.f_code.co_names or any(not loop.targets for loop in loops)
 
 

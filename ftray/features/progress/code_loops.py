@@ -23,6 +23,8 @@ class CodeLoop(NamedTuple):
     """The offsets of the loop's first and last instruction."""
     targets: tuple[str, ...]
     """The variables that a `for` statement assigns; empty for other loops."""
+    sources: tuple[str, ...]
+    """The variables that a `for` statement reads to make its iterator."""
     saves: bool
     """Whether the loop's own code names `save_progress`."""
     catches: bool
@@ -66,7 +68,7 @@ def outline_of(code: CodeType) -> Outline:
     for start, end in _spans(steps).items():
         targets = tuple(_targets([step for step in steps if step.offset >= start]))
         found = (any(start <= offset <= end for offset in offsets) for offsets in (saves, handlers))
-        loops.append(CodeLoop(start, end, targets, *found))
+        loops.append(CodeLoop(start, end, targets, tuple(_sources(steps, start)) if targets else (), *found))
     positional, *starred = getargs(code)
     return Outline(
         tuple(sorted(loops, key=lambda loop: (loop.end, -loop.start))),
@@ -94,6 +96,14 @@ def _targets(body: Sequence[dis.Instruction]) -> Iterator[str]:
             yield from _stored(step)
             if step.opname == "STORE_FAST_LOAD_FAST":
                 return
+
+
+def _sources(steps: Sequence[dis.Instruction], start: int) -> Iterator[str]:
+    line = next(step.line_number for step in steps if step.offset == start) or 0
+    header = reversed([step for step in steps if step.offset < start])
+    for step in takewhile(lambda step: (step.line_number or 0) >= line, header):
+        if step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
+            yield from step.argval if isinstance(step.argval, tuple) else (step.argval,)
 
 
 def _stored(step: dis.Instruction) -> tuple[str, ...]:

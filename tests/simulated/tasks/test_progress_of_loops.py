@@ -6,6 +6,7 @@ import contextvars
 import itertools
 import threading
 
+import numpy as np
 import pytest
 from support.simulated.checkpoints import warnings_logged
 from support.simulation import simulated
@@ -306,12 +307,13 @@ def test_a_value_of_an_earlier_release_goes_to_the_only_loop(cluster, reader, to
     assert run(task) == (total, 4)
 
 
+@pytest.mark.parametrize("kind", [int, np.int8])
 @simulated()
-def test_a_retry_that_leaves_out_finished_work_reads_no_value_of_that(cluster, tmp_path):
+def test_a_retry_that_leaves_out_finished_work_reads_no_value_of_that(cluster, tmp_path, kind):
     def unfinished_folds():
         left = [amount for amount in (1, 2, 3) if not (tmp_path / str(amount)).exists()]
         for at in range(len(left)):
-            (tmp_path / str(left[at])).write_text(str(fit(left[at])))
+            (tmp_path / str(left[at])).write_text(str(fit(kind(left[at]))))
 
     run(unfinished_folds, crash_at=3)
     assert [(tmp_path / name).read_text() for name in "123"] == ["2", "4", "6"]
