@@ -79,6 +79,8 @@ class RuntimeContext:
 
     def get_call_id(self) -> str | None:
         """An idempotency key: the same in all attempts of this task or actor call. None in a driver."""
+        if self._core.outbox is not None:
+            self._core.outbox.before_showing_id(self._context.task_id)
         return self.get_task_id()
 
     def get_task_name(self) -> str | None:

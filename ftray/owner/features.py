@@ -239,6 +239,9 @@ class Feature:
     def before_repetition_returns(self, message: Push) -> None:
         """A call that may repeat an earlier one is about to succeed. It may block or raise. Not under the lock."""
 
+    def before_call_raises(self, error: BaseException) -> None:
+        """The running task or call is about to fail. It may block. Not under the lock."""
+
     def on_reply_allowed(self, token: Any) -> None:
         """The references that a finished task has kept are registered, so that its reply may leave."""
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 from types import TracebackType
 from typing import NamedTuple, cast
@@ -25,6 +26,7 @@ from typing import NamedTuple, cast
 from ftray.base import system
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted, waits_interruptibly
 from ftray.features.core import Core
+from ftray.features.durable.caller.attempt_ends import describe_error
 from ftray.features.durable.caller.attempts import Attempt
 from ftray.owner.shell.runtime.coroutines import in_thread
 from ftray.util.queue_contents import Taken
@@ -97,8 +99,8 @@ class Block[T]:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         strayed = None
         try:
-            if error is None and self._needs_settling():
-                strayed = self._settle()
+            if self._needs_settling(error):
+                strayed = self._settle(error)
         except BaseException as interrupt:
             self._end(interrupt)
             raise
@@ -108,8 +110,8 @@ class Block[T]:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         strayed = None
         try:
-            if error is None and self._needs_settling():
-                strayed = await in_thread(self._source.core.callbacks, self._settle)
+            if self._needs_settling(error):
+                strayed = await in_thread(self._source.core.callbacks, partial(self._settle, error))
         except BaseException as interrupt:
             self._end(interrupt)
             raise
@@ -130,14 +132,17 @@ class Block[T]:
             self._attempt, self._outer = begun
         return cast(T, items[0] if self._count is None else items)
 
-    def _needs_settling(self) -> bool:
-        attempt = self._attempt
-        return attempt is not None and (self.is_repeated or bool(attempt.calls and attempt.unfinished()))
+    def _needs_settling(self, error: BaseException | None) -> bool:
+        if (attempt := self._attempt) is None:
+            return False
+        if error is not None:
+            return describe_error(attempt, error) is not None
+        return self.is_repeated or bool(attempt.calls and attempt.unfinished())
 
     @waits_interruptibly
-    def _settle(self) -> Exception | None:
+    def _settle(self, error: BaseException | None) -> Exception | None:
         assert self._attempt is not None
-        return self._source.core.repetitions.settle_block(self._attempt)
+        return self._source.core.repetitions.settle_block(self._attempt, error)
 
     def _end(self, error: BaseException | None, strayed: Exception | None = None) -> None:
         """An item whose block has strayed is finished, since a further delivery would only add further effects."""

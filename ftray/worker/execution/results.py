@@ -8,6 +8,7 @@ Rule: all returns are serialised before any is written or handed off.
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from pickle import dumps
 from types import GeneratorType
 from typing import Any
@@ -25,6 +26,7 @@ from ftray.base.wire.values import SLICE
 from ftray.exceptions import (
     ActorExit,
     SerializationError,
+    TaskCancelledError,
     TaskError,
     UsageValueError,
     UserCodeException,
@@ -239,6 +241,8 @@ class ResultWriter:
             runtime.features.on_task_ran(message, started, True)
         if state.forked:
             end_child(error)
+        with suppress(KeyboardInterrupt, TaskCancelledError):  # The owner learns of a cancellation from the reply.
+            runtime.features.before_call_raises(error)
         if state.last_task:
             state.retire(MAX_CALLS)
         exits = state.last_task or isinstance(error, SystemExit | ActorExit)

@@ -48,9 +48,11 @@ class Till:
     def clear(self):
         del self.rows[:]
 
-    def fail(self):
+    def fail(self, below=1000):
         self.rows.append("fail")
-        raise KeyError(len(self.rows))
+        if len(self.rows) < below:
+            raise KeyError(len(self.rows))
+        return len(self.rows)
 
     @ftray.method(idempotent=True)
     def set_note(self, note):
@@ -114,6 +116,92 @@ def test_a_retry_gets_the_first_outcomes(cluster):
     till = Till.remote()
     assert twice(work) == ([1, 2, 3], "boxed", LARGE, 6)
     assert get(till.read.remote()) == [None, None, None, "fail", "box", "last"]
+
+
+def retried(function, where):
+    """Runs a function until it no longer raises KeyError: as a task, a task's subtask, or the block of an item."""
+    if where == "subtask":
+        function = partial(lambda inner: get(in_a_task(inner)), function)
+    if where != "block":
+        return get(in_a_task(function, retry_exceptions=[KeyError]))
+    queue = Queue()
+    queue.put("item")
+    while True:
+        with contextlib.suppress(KeyError), queue.take():
+            return function()
+
+
+@pytest.mark.parametrize("where", ["task", "subtask", "block"])
+@simulated()
+def test_a_retry_for_the_error_of_a_call_makes_that_call_again(cluster, where):
+    def work():
+        first = get(till.add.remote("first"))
+        with contextlib.suppress(KeyError):
+            get(till.fail.remote())
+        return first, get(till.fail.remote(below=5))
+
+    till = Till.remote()
+    assert retried(work, where) == (1, 5)
+    assert get(till.read.remote()) == ["first", "fail", "fail", "fail", "fail"]
+
+
+@pytest.mark.parametrize("where", ["task", "block"])
+@simulated()
+def test_a_retry_does_not_trust_a_result_that_the_cleanup_has_undone(cluster, tmp_path, where):
+    def work():
+        place = get(till.add.remote("holder"))
+        try:
+            if not (tmp_path / "failed").exists():
+                (tmp_path / "failed").touch()
+                raise KeyError("the first attempt")
+            return place
+        finally:
+            till.clear.remote()
+
+    till = Till.remote()
+    with pytest.raises(RepeatedCallError, match="Till.add has had its effect .* and called clear"):
+        retried(work, where)
+
+
+@simulated()
+def test_a_handler_that_has_gone_on_is_no_cleanup(cluster):
+    def work():
+        place = get(till.add.remote("first"))
+        try:
+            raise ValueError
+        except ValueError as error:
+            handled = error
+            get(till.add.remote("handled"))
+        if not attempt():
+            raise KeyError(handled)
+        return place
+
+    till = Till.remote()
+    assert retried(work, "task") == 1
+    assert get(till.read.remote()) == ["first", "handled"]
+
+
+@pytest.mark.parametrize("key", [None, "order"])
+@simulated()
+def test_a_call_keeps_its_id_if_the_actor_dies_with_its_caller(cluster, tmp_path, key):
+    def send():
+        (tmp_path / ftray.get_runtime_context().get_call_id()).touch()
+        if not ftray.get_runtime_context().was_current_actor_reconstructed:
+            wait_for_file(tmp_path / "lost")
+            die()
+        return "sent"
+
+    def work():
+        sent = till.run.options(idempotency_key=key).remote(send)
+        if not attempt():
+            wait_until(lambda: any(tmp_path.iterdir()))
+            die()
+        (tmp_path / "lost").touch()
+        return get(sent)
+
+    till = Till.remote()
+    assert get(in_a_task(work)) == "sent"
+    assert len(list(tmp_path.iterdir())) == 2
 
 
 @simulated()

@@ -22,7 +22,7 @@ from ftray.features.durable.actor.kept_replies import KeptReplies, RefLoader
 from ftray.features.durable.actor.outcomes import Call
 from ftray.features.durable.actor.references import LogReferences, Refs
 from ftray.features.durable.caller.call_digests import digest_of_call
-from ftray.features.durable.caller.journal_queries import HasChanged, Unmatched
+from ftray.features.durable.caller.journal_queries import HasChanged, Raised, Unmatched
 from ftray.features.durable.log.journal import Journal
 from ftray.features.durable.log.journal_holders import Holder
 from ftray.features.durable.log.records import DurableLog, JournalEntry, Reply, size_of
@@ -101,6 +101,7 @@ class Journaling:
             has_arguments = bool(message.args_bytes or message.deps)
             call.repeats = call.repeats or journal.find(holder, message.method, call.digest, has_arguments) or b""
             is_lost = not call.repeats and journal.may_be_lost(holder, message.method)
+            cleanup = call.repeats in journal.entries and journal.undone_by(holder, call.repeats)
         if is_lost:
             call.digest = b""
             call.reply = self._refusal(
@@ -108,6 +109,14 @@ class Journaling:
                 "was refused, because it may repeat one of an earlier attempt that has had its effect. The actor no "
                 f"longer knows: it remembers {journal.calls_max:,} calls of work that may run again. {REMEDIES}, or "
                 "raise the setting journal_calls_max",
+            )
+        elif cleanup:
+            call.reply = self._refusal(
+                message.method,
+                f"has had its effect in an earlier attempt, which then raised an exception and called {cleanup}. That "
+                "may have undone this call, so its first result is no longer safe to use. If both calls should run in "
+                "each attempt, as for a lock, declare both methods with @ftray.method(idempotent=True). To get the "
+                f"first result, declare only {cleanup} that way",
             )
         elif call.repeats:
             entry = journal.entries.get(call.repeats)
@@ -194,6 +203,11 @@ class Journaling:
 
     def on_has_changed(self, peer: PeerHello, query: HasChanged, reply: Callable[[bytes], None]) -> None:
         reply(b"" if query.key in self._unchanged else b"yes")
+
+    def on_raised(self, peer: PeerHello, query: Raised, reply: Callable[[bytes], None]) -> None:
+        self.journal.on_raised(self.journal.holder(query.caller), query.errors, query.cleanup)
+        self.on_added()
+        reply(b"")
 
     def on_unmatched(self, peer: PeerHello, query: Unmatched, reply: Callable[[bytes], None]) -> None:
         journal = self.journal

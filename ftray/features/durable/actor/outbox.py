@@ -272,6 +272,17 @@ class Outbox(Feature):
                 self.request_staging()
         block(self._runtime.reactor, answer.waiter, None)
 
+    def before_showing_id(self, task_id: bytes) -> None:
+        """Commits the call as begun, so that it runs again with this id, and a repetition gets its outcome."""
+        call = next((x for x in self._incoming.batch[::-1] if x.message.task_id == task_id), None)
+        if call is not None and (call.message.caller or call.idempotency_key):
+            call.has_submitted = True
+            answer = Answer()
+            with self._runtime.lock:
+                self._record_begun()
+                self._commits.commit_then(partial(answer.give, None))
+            block(self._runtime.reactor, answer.waiter, None)
+
     def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
         self._origins.on_exported(function_id, code, has_ticket)
 

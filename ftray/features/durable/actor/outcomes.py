@@ -51,7 +51,7 @@ class Call(IncomingCall, eq=False):
     repeats: bytes = b""
     """The key of the journal's entry whose outcome it gets."""
     has_submitted: bool = False
-    """Whether the method has made calls, tasks or objects."""
+    """Whether the method has made calls, tasks or objects, or has asked for its id to send a request."""
     has_only_read: bool = False
     """Whether the method's code shows that it has changed nothing."""
 

@@ -139,7 +139,7 @@ class CallRunner:
         if self._runtime.features.watches_all and request is None:
             self._runtime.features.on_task_ran(message, started, failed)
         call.work_us = int((system.perf_counter() - started) * 1e6)
-        call.has_submitted = context.counter() > 0
+        call.has_submitted |= context.counter() > 0
         if is_logged and request is None:
             self._log(call, data, context)
         if self.loop is not None:

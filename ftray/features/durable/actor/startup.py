@@ -29,7 +29,7 @@ from ftray.features.durable.actor.resends import AwaitedResends, serve_forecasts
 from ftray.features.durable.actor.restoring import Restorer, renaming_loader
 from ftray.features.durable.actor.runner import CallRunner
 from ftray.features.durable.actor.staging import CONTENT_BYTES_MAX, Stager
-from ftray.features.durable.caller.journal_queries import HasChanged, Unmatched
+from ftray.features.durable.caller.journal_queries import HasChanged, Raised, Unmatched
 from ftray.features.durable.caller.keeping import KeptReferences
 from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.durable.caller.repetitions import Repetitions
@@ -112,6 +112,7 @@ def start_durable(
     review = JournalReview(owner, journaling, outbox.request_staging)
     journaling.on_added = review.soon
     peers.serve(HasChanged, journaling.on_has_changed)
+    peers.serve(Raised, journaling.on_raised)
     peers.serve(Unmatched, journaling.on_unmatched)
     resends = AwaitedResends(runtime, spec, receiver, gcs, peers, calls, commits, outbox)
     mode = DurableMode(

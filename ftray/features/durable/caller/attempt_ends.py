@@ -1,4 +1,4 @@
-"""Asks the callees at the end of a later attempt whether it has left out a call.
+"""The end of an attempt: asks the callees whether it has left out a call, or tells them of its error.
 
 Role: shell, not under the lock unless noted.
 
@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, encode, last_level
-from ftray.exceptions import RepeatedCallError
+from ftray.exceptions import RepeatedCallError, TaskError
 from ftray.features.durable.caller.attempts import Attempt
-from ftray.features.durable.caller.journal_queries import Unmatched, ask_actor
+from ftray.features.durable.caller.journal_queries import Raised, Unmatched, ask_actor
 from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.runtime.waiting import Answer
+from ftray.owner.tasks.retries import class_names
 
 if TYPE_CHECKING:
     from ftray.owner.shell.owner import Owner
@@ -57,6 +58,34 @@ def check_end(owner: Owner, attempt: Attempt, name: str, reused: dict[str, int] 
         owner.objects.block(answer.waiter, None)
         if answer.message:
             raise strayed(name, bytes(answer.message).decode())
+
+
+def describe_error(attempt: Attempt, error: BaseException) -> Raised | None:
+    """What the callees must learn of the error that ends an attempt, if anything."""
+    if not (attempt.callees and attempt.ancestry and attempt.is_own and isinstance(error, Exception)):
+        return None
+    chain: dict[int, BaseException] = {}
+    links: list[BaseException | None] = [error]
+    for link in links:
+        if link is not None and id(link) not in chain:
+            chain[id(link)] = link
+            links += link.__cause__, link.__context__
+    errors = [class_names(x.cause)[0] for x in chain.values() if isinstance(x, TaskError) and x.cause is not None]
+    cleanup = attempt.cleanup[1] if attempt.cleanup and attempt.cleanup[0] in chain else b""
+    return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors, cleanup) if errors or cleanup else None
+
+
+def report_error(owner: Owner, attempt: Attempt, error: BaseException) -> None:
+    """Returns when the callees know, so that the next attempt cannot overtake the report."""
+    if (raised := describe_error(attempt, error)) is None:
+        return
+    answers = {actor_id: Answer() for actor_id in dict(attempt.callees)}
+    with owner.runtime.lock:
+        for actor_id, answer in answers.items():
+            ask_actor(owner, actor_id, raised, answer.give)
+        owner.runtime.flush()
+    for answer in answers.values():
+        owner.objects.block(answer.waiter, None)
 
 
 def _is_quiet(owner: Owner, attempt: Attempt) -> bool:

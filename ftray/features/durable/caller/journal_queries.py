@@ -41,6 +41,15 @@ class Unmatched(PeerQuery):
     """From a job: how many checkpoints of each function it has reused."""
 
 
+class Raised(PeerQuery):
+    """Tells a durable actor that an attempt ends with an error: see `Journal.on_raised`. The answer is empty."""
+
+    what = "raised"
+    caller: bytes
+    errors: list[str]
+    cleanup: bytes
+
+
 class HasChanged(PeerQuery):
     """Asks a durable actor whether a durable caller's call may have had an effect. The answer is empty if not."""
 

@@ -39,6 +39,9 @@ class CallRecorder(Protocol):
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
 
+    def before_showing_id(self, task_id: bytes) -> None:
+        """A method asks for its call's id, which a caller that runs again would not know. Not under the lock."""
+
     def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
         """A remote function is about to be called. `has_ticket`: its last positional argument is not the user's, but
         names the call in a job with checkpoints. Not under the lock."""

@@ -32,7 +32,7 @@ from ftray.base.wire.ancestry import (
 )
 from ftray.base.wire.messages import PeerHello
 from ftray.exceptions import RepeatedCallError
-from ftray.features.durable.caller.attempt_ends import check_end
+from ftray.features.durable.caller.attempt_ends import check_end, report_error
 from ftray.features.durable.caller.attempts import Attempt, own_ancestry
 from ftray.features.durable.caller.block_threads import current_block, pass_blocks_to_threads
 from ftray.features.durable.caller.call_digests import digest_of_call, digest_of_payload
@@ -248,8 +248,12 @@ class Repetitions(Feature):
         pass_blocks_to_threads()
         return block, outer
 
-    def settle_block(self, block: Attempt) -> RepeatedCallError | None:
-        """Waits for the calls of a block that has succeeded, and returns its error if it has left one out."""
+    def settle_block(self, block: Attempt, raised: BaseException | None) -> RepeatedCallError | None:
+        """Reports what a block has `raised`. For one that has succeeded, it waits for the calls, and returns the error
+        if the block has left one out."""
+        if raised is not None:
+            report_error(self.owner, block, raised)
+            return None
         self.wait_for_calls(block, None)
         try:
             check_end(self.owner, block, "the block of an item of a queue")
@@ -280,6 +284,10 @@ class Repetitions(Feature):
         if context is not None and context.call is not None and not message.accepts_differences:
             if context.attempt or context.checkpoint or context.repetition is not None:
                 check_end(self.owner, self.attempt_in(context), context.function_name)
+
+    def before_call_raises(self, error: BaseException) -> None:
+        if (context := current_task.get()) is not None and context.repetition is not None:
+            report_error(self.owner, context.repetition, error)
 
     def check_job(self, reused: dict[str, int]) -> None:
         """`reused` counts the checkpoints that the job has reused, by function. Raises RepeatedCallError."""

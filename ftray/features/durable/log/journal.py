@@ -13,6 +13,8 @@ Rules
 - A call that has changed nothing is repeated only if its attempt has changed something afterwards. Running it again
   would let it see that change, or undo it as `reset()` does. A later read is fresh, so that a retry can succeed.
   Of a caller's equal reads between two of its changes, only the first and the last stay, so no polling is replayed.
+- An attempt that raises may be retried for that error. Its later attempts do not repeat the call whose error it was,
+  and must not trust the results that its cleanup may have undone. A restart of the actor forgets both.
 - A caller neither repeats nor misses the calls that its saved progress skips.
 - Beyond `calls_max`, the oldest entries are *lost*. Their last holder remembers that, and its rivals' calls of those
   methods are refused. Large outcomes have a budget of their own, and so have reads.
@@ -27,12 +29,13 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Container, Iterable, Iterator
 from functools import partial
 from itertools import filterfalse, islice
+from operator import itemgetter
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
-from ftray.features.durable.log.journal_holders import OPENING_CALLS, UNOBSERVABLE, Holder, Pool
+from ftray.features.durable.log.journal_holders import NONE, OPENING_CALLS, UNOBSERVABLE, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
 
@@ -141,7 +144,37 @@ class Journal:
             run, number = position_of_call(call_id)
             if not holder.is_rival(other) or (holder.skips and holder.skips_calls(other, run, number, number)):
                 return False
+            if other.escaped and other.escaped.get(key) in holder.runs:
+                return False
         return True
+
+    def on_raised(self, holder: Holder, errors: Container[str], cleanup: bytes) -> None:
+        """A caller ends with an exception. `errors` names the classes of the calls' errors that have led to it, and
+        `cleanup` is the id of the first call that it has made while handling it."""
+        for own in holder.matched[-1:]:
+            holder.cleanup = cleanup
+            failed = [
+                (entry.number, key, caller)
+                for caller in self._attempts[own.id][own.run]
+                for key in caller.held
+                if type(reply := (entry := self.entries[key]).reply) is Reply and reply.mro and reply.mro[0] in errors
+            ]
+            if failed:
+                _, key, caller = max(failed, key=itemgetter(0))
+                caller.escaped[key] = own.id
+
+    def undone_by(self, holder: Holder, key: bytes) -> str:
+        """For an entry that a caller repeats: the method with which an earlier attempt has cleaned up after it, if any.
+        Its result may then be false, like that of a lock that was released."""
+        entry = self.entries[key]
+        for other, call_id in self._holders_of(key, entry) if entry.is_required and entry.reply != NONE else ():
+            own = other.matched[-1]
+            if other.cleanup and own.id in holder.runs and not own.accepts_differences:
+                run, first = position_of_call(other.cleanup)
+                for later, later_id in other.held.items() if position_of_call(call_id) < (run, first) else ():
+                    if (run, first) <= position_of_call(later_id) and self.entries[later].is_required:
+                        return self.entries[later].method
+        return ""
 
     def _pools_for(self, holder: Holder) -> Iterator[tuple[Level, Pool]]:
         for level in reversed(holder.matched):

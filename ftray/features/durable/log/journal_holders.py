@@ -13,7 +13,7 @@ from ftray.features.durable.log.records import JournalEntry
 
 OPENING_CALLS = 16
 """A caller with many entries keeps its first ones, which a retry may repeat before it loads its progress."""
-_NONE = pickle.dumps(None, 5)
+NONE = pickle.dumps(None, 5)
 UNOBSERVABLE = ("",)
 """The trait of an entry whose outcome says nothing."""
 
@@ -24,8 +24,8 @@ class Holder:
     """A caller, as the journal knows it."""
 
     __slots__ = (
-        "caller", "finished", "held", "key", "latest", "levels", "lost", "matched", "polls", "runs", "skips",
-        "traits", "was_rerun",
+        "caller", "cleanup", "escaped", "finished", "held", "key", "latest", "levels", "lost", "matched", "polls",
+        "runs", "skips", "traits", "was_rerun",
     )  # fmt: skip
 
     def __init__(self, key: bytes, caller: bytes, ignored: Container[Kind]) -> None:
@@ -49,6 +49,10 @@ class Holder:
         self.finished: set[bytes] = {level.id for level in levels if level.kind in ignored}
         """The ids of the levels that cannot run again."""
         self.was_rerun = False
+        self.escaped: dict[bytes, bytes] = {}
+        """By the key of each entry whose error has ended an attempt: the id of that attempt's level."""
+        self.cleanup = b""
+        """The id of the first call that it has made while its last exception was on the way out."""
         self.latest = 0
         """The number of the latest change that it has repeated."""
         self.polls: dict[bytes, bytes] = {}
@@ -134,4 +138,4 @@ class Pool:
 
 
 def _traits(entry: JournalEntry, holder: Holder) -> list[Trait]:
-    return [*holder.traits, UNOBSERVABLE] if entry.reply == _NONE and not entry.is_read else holder.traits
+    return [*holder.traits, UNOBSERVABLE] if entry.reply == NONE and not entry.is_read else holder.traits
