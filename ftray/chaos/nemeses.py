@@ -168,8 +168,8 @@ def _kill_driver(context: FaultContext) -> Injection:
 def _kill_driver_node(context: FaultContext) -> Injection:
     """Kills the node of a submitted job's driver."""
     for node, row in context.workers():
-        _, actor = context.gcs_probe.actors.get(row["actor_id"], (0.0, None))
-        if actor is not None and actor.class_name == SUPERVISOR and node is not context.home:
+        status = context.ask(node, GetNode()) if row["actor_id"] and node is not context.home else None
+        if status and any(x["actor_id"] == row["actor_id"] and x["class_name"] == SUPERVISOR for x in status["actors"]):
             made = kill_node(context, Victim(node))
             made.recovered = _actor_restarted(context, row["actor_id"], row["pid"], made.at_ms)
             made.is_moot = partial(_is_dead, context, row["actor_id"])

@@ -20,6 +20,7 @@ import pytest
 
 import ftray
 from ftray.chaos.manual import NotHitError
+from ftray.job_submission import JobSubmissionClient
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
@@ -51,6 +52,14 @@ def test_tasks_survive(ftray_cluster, chaos):
         chaos.kill("driver", within_s=0.1)
     with pytest.raises(ValueError, match="'cut node' needs .*all_faults=True"):
         chaos.hit("cut", "node")
+
+
+@pytest.mark.ftray_cluster(nodes=1, include_dashboard=True)
+def test_a_job_loses_its_node(ftray_cluster, chaos):
+    node = ftray_cluster.add_node(num_cpus=1, resources={"job": 1})
+    JobSubmissionClient().submit_job(entrypoint="sleep 600", entrypoint_resources={"job": 1})
+    pid = node.pid
+    assert pid in chaos.kill("driver-node").pids
 
 
 @ftray.remote(max_retries=0, resources={"db": 1})
@@ -95,7 +104,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 def test_a_test_of_a_user_kills_workers_and_nodes(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(CODE)
     said = run_pytest(tmp_path, "-p", PLUGIN, "-k", "not init")
-    assert "2 passed" in said, said
+    assert "3 passed" in said, said
 
 
 @pytest.mark.slow
