@@ -89,7 +89,8 @@ def remote(*args: Any, **options: Any) -> Any:
     - `namespace` (str; default: the program's): the namespace of that name.
     - `get_if_exists` (bool; default: `False`): returns the actor with that name if there is one, and else creates it.
     - `lifetime` (str; default: `"non_detached"`): a `"detached"` actor outlives its handles and its program.
-    - `max_restarts` (int; default: 0): how often the actor restarts after its process dies; -1 is unlimited.
+    - `max_restarts` (int; default: 0): how often the actor restarts after its process dies; -1 is unlimited. It loses
+      its state each time, unless it is durable.
     - `max_task_retries` (int; default: 0): how often a call is retried after such a death; -1 is unlimited. If it is
       not 0, the loss of a node counts against the setting `task_node_retries` instead.
     - `durable` (bool; default: `False`): whether the actor keeps its state through restarts. If so, `max_restarts` and
