@@ -4,8 +4,9 @@ Role: logic; the source of randomness is an argument.
 
 Each order draws a ticket from a detached shop, is sold under that ticket, and is counted. So a repetition must get the
 first ticket, and equal calls must match one by one. Each attempt also reads the shop a different number of times.
-Every caller fails once after its purchases, and the driver is one start of a job that the simulator may restart. The
-result lists an order once for each sale, and -1 for each ticket or count too many or too few.
+Every caller fails once after its purchases, by its own error or by that of a call which must then run again. The driver
+is one start of a job that the simulator may restart. The result lists an order once for each sale, and -1 for each
+ticket or count too many or too few.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ class Shop:
     def __init__(self):
         self.sales = []
         self.tickets = self.counted = 0
+        self.refused = set()
 
     def ticket(self):
         self.tickets += 1
@@ -36,6 +38,11 @@ class Shop:
 
     def count(self, amount):
         self.counted += amount
+
+    def close(self, orders):
+        if tuple(orders) not in self.refused:
+            self.refused.add(tuple(orders))
+            raise ZeroDivisionError("try again")
 
     @ftray.method(read_only=True)
     def has_sold(self, orders):
@@ -60,6 +67,8 @@ def buy(step, shop, orders, size):
 def buy_and_fail(step, shop, orders, size, work):
     works = dict(subtasks=buy_in_subtasks, progress=buy_with_progress, actor=buy_in_new_actor)
     works.get(work, buy)(step, shop, orders, size)
+    if len(orders) % 2:
+        ftray.get(shop.close.remote(orders))
     return bytes(size // attempt())
 
 

@@ -145,6 +145,18 @@ def test_a_retry_for_the_error_of_a_call_makes_that_call_again(cluster, where):
     assert get(till.read.remote()) == ["first", "fail", "fail", "fail", "fail"]
 
 
+@simulated()
+def test_the_call_whose_error_was_retried_is_not_missed_after_a_restart_of_the_actor(cluster):
+    def work():
+        count = get(till.fail.remote(below=2))
+        ftray.kill(till, no_restart=False)
+        get(till.read.remote())
+        return count
+
+    till = Till.remote()
+    assert retried(work, "task") == 2
+
+
 @pytest.mark.parametrize("where", ["task", "block"])
 @simulated()
 def test_a_retry_does_not_trust_a_result_that_the_cleanup_has_undone(cluster, tmp_path, where):

@@ -14,7 +14,8 @@ Rules
   would let it see that change, or undo it as `reset()` does. A later read is fresh, so that a retry can succeed.
   Of a caller's equal reads between two of its changes, only the first and the last stay, so no polling is replayed.
 - An attempt that raises may be retried for that error. Its later attempts do not repeat the call whose error it was,
-  and must not trust the results that its cleanup may have undone. A restart of the actor forgets both.
+  and must not trust the results that its cleanup may have undone. A restart of the actor forgets both, except
+  that the failed call is no longer required.
 - A caller neither repeats nor misses the calls that its saved progress skips.
 - Beyond `calls_max`, the oldest entries are *lost*. Their last holder remembers that, and its rivals' calls of those
   methods are refused. Large outcomes have a budget of their own, and so have reads.
@@ -162,6 +163,7 @@ class Journal:
             if failed:
                 _, key, caller = max(failed, key=itemgetter(0))
                 caller.escaped[key] = own.id
+                self._table.set(key, replace(self.entries[key], is_required=False))
 
     def undone_by(self, holder: Holder, key: bytes) -> str:
         """For an entry that a caller repeats: the method with which an earlier attempt has cleaned up after it, if any.
