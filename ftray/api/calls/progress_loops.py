@@ -232,14 +232,20 @@ def _rounds(stack: Stack) -> Iterator[bytes]:
             names += outline_of(frame.f_code).arguments
         elif is_in_loop:
             for name in outline_of(frame.f_code).arguments:
-                with suppress(TypeError, ValueError, OverflowError, RecursionError):  # A model differs in each attempt.
-                    yield msgpack.encode(frame.f_locals.get(name), enc_hook=os.fspath, order="deterministic")
+                yield from _plain_parts(frame.f_locals.get(name))
         is_in_loop |= bool(loops)
         for name in names:
             yield _digest(frame.f_locals.get(name))
         sources = [frame.f_locals.get(name) for loop in loops for name in loop.sources if name not in names]
         yield from (b"%d" % len(each) for each in sources if isinstance(each, list | tuple | dict | set))
         by_arguments |= "map" in frame.f_code.co_names or any(not loop.targets for loop in loops)
+
+
+def _plain_parts(value: object) -> Iterator[bytes]:
+    """Encodes the value and its attributes, as far as they are plain data. A model's weights differ in each attempt."""
+    for part in (value, *getattr(value, "__dict__", {}).values()):
+        with suppress(TypeError, ValueError, OverflowError, RecursionError):
+            yield msgpack.encode(part, enc_hook=os.fspath, order="deterministic")
 
 
 def _digest(value: object) -> bytes:

@@ -320,6 +320,23 @@ def test_a_retry_that_leaves_out_finished_work_reads_no_value_of_that(cluster, t
 
 
 @simulated()
+def test_a_retry_that_draws_other_settings_reads_no_value_of_the_former_model(cluster):
+    class Model:
+        def __init__(self, rate):
+            self.rate = rate
+
+        def train(self):
+            first, total = ftray.load_progress((0, 0))
+            for epoch in range(first, 2):
+                total += self.rate
+                ftray.save_progress((epoch + 1, total))
+                step()
+            return total
+
+    assert run(lambda: [Model(10 if is_retry() else 1).train() for _ in range(2)], crash_at=2) == [20, 20]
+
+
+@simulated()
 def test_each_item_of_a_queue_has_its_own_value(cluster):
     @ftray.remote(max_retries=1)
     def consume(queue):
