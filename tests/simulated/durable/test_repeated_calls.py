@@ -176,6 +176,21 @@ def test_a_retry_does_not_trust_a_result_that_the_cleanup_has_undone(cluster, tm
 
 
 @simulated()
+def test_a_retry_fails_if_its_new_call_has_run_after_the_cleanup_that_follows_it(cluster):
+    def work():
+        get(till.add.remote("holder"))
+        if attempt():
+            get(till.open.remote())
+        get(till.clear.remote())
+        if not attempt():
+            raise KeyError("the first attempt")
+
+    till = Till.remote()
+    with pytest.raises(RepeatedCallError, match="after its new call of open the call of Till.clear"):
+        retried(work, "task")
+
+
+@simulated()
 def test_a_handler_that_has_gone_on_is_no_cleanup(cluster):
     def work():
         place = get(till.add.remote("first"))

@@ -115,8 +115,8 @@ class Journaling:
                 message.method,
                 f"has had its effect in an earlier attempt, which then raised an exception and called {cleanup}. That "
                 "may have undone this call, so its first result is no longer safe to use. If both calls should run in "
-                "each attempt, as for a lock, declare both methods with @ftray.method(idempotent=True). To get the "
-                f"first result, declare only {cleanup} that way",
+                "each attempt, as for a lock, declare both methods with @ftray.method(idempotent=True). If "
+                f"{cleanup} undoes nothing, declare only that method so",
             )
         elif call.repeats:
             entry = journal.entries.get(call.repeats)
@@ -216,6 +216,8 @@ class Journaling:
         self.on_added()
         more = f" and {len(left) - 1:,} more" if len(left) > 1 else ""
         found = [f"a call of {self._class_name}.{left[0].method}{more}"] if left else []
+        if not left and (methods := journal.overtaken(holder)):
+            found.append(f"after its new call of {methods[1]} the call of {self._class_name}.{methods[2]}")
         if query.reused is not None and query.with_subtasks:
             for function, count in journal.replaced_checkpoints(holder).items():
                 if count > query.reused.get(function, 0):

@@ -30,7 +30,8 @@ REMEDIES = (
 def strayed(name: str, calls: str) -> RepeatedCallError:
     return RepeatedCallError(
         f"{name} has run again, and has not repeated {calls}, which an earlier attempt has made. That has had its "
-        f"effect, beside any different call of this attempt. {REMEDIES}"
+        f"effect, beside any different call of this attempt. {REMEDIES}. If one call undoes another, as a refund or "
+        "the release of a lock does, declare both methods as idempotent and give them no key"
     )
 
 
@@ -72,7 +73,9 @@ def describe_error(attempt: Attempt, error: BaseException) -> Raised | None:
             links += link.__cause__, link.__context__
     errors = [class_names(x.cause)[0] for x in chain.values() if isinstance(x, TaskError) and x.cause is not None]
     cleanup = attempt.cleanup[1] if attempt.cleanup and attempt.cleanup[0] in chain else b""
-    return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors, cleanup) if errors or cleanup else None
+    if errors or attempt.caller:
+        return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors, cleanup)
+    return None
 
 
 def report_error(owner: Owner, attempt: Attempt, error: BaseException) -> None:

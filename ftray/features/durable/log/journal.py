@@ -134,6 +134,26 @@ class Journal:
             return False
         return any(pool.has_change_after(entry, other) for other, _ in self._holders_of(key, entry))
 
+    def overtaken(self, holder: Holder) -> list[str]:
+        """For a caller that ends: three methods that it has called in this order, if the second has run last.
+
+        The first call has got the result of an attempt that has raised, such as `hold`. The second is of a method that
+        no such attempt has called, such as `sell`. The third, such as `release`, had run before it."""
+        raised = [x for own in holder.matched[-1:] for x in self._rivals(own) if x.cleanup is not None]
+        earlier = {key for other in raised for key in other.held}
+        methods = {self.entries[key].method for key in earlier}
+        found: list[str] = []
+        for key in sorted(holder.held if earlier else (), key=lambda key: position_of_call(holder.held[key])):
+            entry = self.entries[key]
+            is_new = entry.holder == holder.key and entry.method not in methods
+            repeats = entry.is_required and key in earlier
+            fits = repeats and entry.reply != NONE, is_new, repeats and entry.method not in found
+            if fits[len(found)]:
+                found.append(entry.method)
+            if len(found) == len(fits):
+                return found
+        return []
+
     def may_be_lost(self, holder: Holder, method: str) -> bool:
         """Whether a call that has no entry may repeat one that is lost."""
         return any(pool.may_have_lost(holder, level, method) for level, pool in self._pools_for(holder))

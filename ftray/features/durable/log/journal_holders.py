@@ -51,8 +51,8 @@ class Holder:
         self.was_rerun = False
         self.escaped: dict[bytes, bytes] = {}
         """By the key of each entry whose error has ended an attempt: the id of that attempt's level."""
-        self.cleanup = b""
-        """The id of the first call that it has made while its last exception was on the way out."""
+        self.cleanup: bytes | None = None
+        """If it has raised: the id of the first call that it has made while that exception was on its way, or empty."""
         self.latest = 0
         """The number of the latest change that it has repeated."""
         self.polls: dict[bytes, bytes] = {}
