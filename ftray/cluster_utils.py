@@ -226,8 +226,8 @@ class Cluster:
     def address(self) -> str:
         """The address for `ftray.init(address=...)`: all heads, comma-separated, as for `ftray start --address`.
 
-        A program with this address attaches to the newest node, and ends with it. To remove that node, give the program
-        the `session_dir` of another.
+        A program with this address needs the variables of `environ`; `connect` does not. It attaches to the newest
+        node, and ends with it. To remove that node, give the program the `session_dir` of another.
 
         With Ray's arguments it is the head's session directory, which any program of this user can find. Ray tests rely
         on joining the first node, so that they can remove the others. Raises ClusterError if there is no head."""

@@ -46,7 +46,7 @@ _CONSTANT_PACKAGES = frozenset(("ftray", "logging", "re", "typing", "zoneinfo"))
 class Digest(NamedTuple):
     hash_of_buffers: bytes
     hash_of_samples: bytes
-    """It covers the pickle itself, and samples of the buffers."""
+    """This hash covers the pickle itself, and samples of the buffers."""
     size_bytes: int
 
 
