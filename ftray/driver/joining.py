@@ -118,6 +118,7 @@ def join(
                 paths,
                 cwd,
                 trace is not None,
+                tuple(map(os.fsencode, map(str, sys.argv))),
             ),
         )
         registered = _await_registration(core, timeout_s)

@@ -122,6 +122,7 @@ class RegisterClient(Message, tag=20):
     cwd: str = ""
     trace: bool = False
     """The driver wants its job's `TraceEvents`."""
+    argv: tuple[bytes, ...] = ()
 
 
 class CollectGarbage(Message, tag=164):
@@ -320,6 +321,8 @@ class WorkerAssigned(Message, tag=48):
     """The worker's GPUs for its lifetime: it never gets a lease with others."""
     trace: bool = False
     """The worker must send `TraceEvents`."""
+    argv: tuple[bytes, ...] = ()
+    """The driver's command line, which a module may parse when the worker imports it."""
     accelerators: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {}
     """For each other kind of accelerator on this node: the worker's ids, and the variables that expose only those."""
 

@@ -78,6 +78,8 @@ class Evidence(msgspec.Struct, omit_defaults=True):
     """If it has gone through all variables: words in the names of those that count."""
     declared: bool = False
     """All variables of its runtime environment count."""
+    command_line: bool = False
+    """Whether `sys.argv` counts."""
     files: list[str] = []
     listed: list[str] = []
     """Packages whose modules it may have listed."""
@@ -204,6 +206,7 @@ def _subjects(
             evidence.by_path += [name] * (by_import.importable(name) != path)
 
     _add_variables(evidence, reach, notes, words)
+    evidence.command_line = not words.isdisjoint(("argv", "parse_args", "parse_known_args"))
     files = {word for word in words if word.endswith(".py") and word.isprintable() and os.path.isfile(word)}
     evidence.files = sorted(files if words & {"exec", "run_path"} else ())
     if reach.packages & {"dotenv", "pydantic_settings"}:
@@ -240,6 +243,8 @@ def _measure(evidence: Evidence, reach: Reach, view: Modules, here: Surroundings
         facts[f"the value of {module}.{name}"] = _state(reach, module, name)
     if evidence.scanned is not None or evidence.declared:
         facts.update(_scanned_variables(evidence, here))
+    if evidence.command_line:
+        facts["the command line"] = _digest([ascii(sys.argv[1:])])
     for path in evidence.files:
         facts[f"the file {path}"] = _digest([read(path)])
     for name in evidence.listed:

@@ -33,6 +33,7 @@ class Job(msgspec.Struct, eq=False):
     namespace: str
     sys_path: tuple[str, ...] = ()
     cwd: str = ""
+    argv: tuple[bytes, ...] = ()
     ended: bool = False
     grace_ms: float | None = None
     """Set once it is being stopped: the time that its workers get between SIGTERM and SIGKILL."""

@@ -43,6 +43,7 @@ class JobSettings(msgspec.Struct, array_like=True):
     sys_path: tuple[str, ...]
     cwd: str
     trace: bool
+    argv: tuple[bytes, ...] = ()
 
 
 class Jobs:
@@ -99,7 +100,7 @@ class Jobs:
                 reply("", f"the job was refused: {result.message}", False)
             else:
                 client.job_id = job_id
-                self._clients.add_job(Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd))
+                self._clients.add_job(Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd, hello.argv))
                 if client.gone:  # while the job was being written
                     self.on_driver_gone(client, None)
                     return
@@ -115,7 +116,7 @@ class Jobs:
         if not self._info.address:
             self._gcs.command(command, committed)
             return
-        settings = msgspec.msgpack.encode(JobSettings(hello.sys_path, hello.cwd, hello.trace))
+        settings = msgspec.msgpack.encode(JobSettings(hello.sys_path, hello.cwd, hello.trace, hello.argv))
         added: list[Result] = []
         self._gcs.command(command, added.append)
         # Other nodes may ask for this as soon as the driver is answered.
@@ -190,7 +191,7 @@ class Jobs:
                 with contextlib.suppress(ValueError):  # Any client of the GCS can write there.
                     settings = msgspec.msgpack.decode(record.value, type=JobSettings)
             driver = job.driver_worker_id
-            self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd))
+            self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd, settings.argv))
             if job.namespace == submissions.NAMESPACE:  # It has no driver, and its end may have been announced already.
                 self._clients.jobs[job_id].ended = True
             elif job.node_id != self._info.node_id and job.state is JobState.RUNNING:

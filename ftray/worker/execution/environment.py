@@ -166,6 +166,8 @@ def _resolved(message: WorkerAssigned) -> dict[str, Any]:
 
 
 def _enter_job(message: WorkerAssigned) -> None:
+    if message.argv:
+        sys.argv[:] = map(os.fsdecode, message.argv)
     threads = str(max(1, int(message.num_cpus)))
     for name in THREAD_VARIABLES:
         os.environ.setdefault(name, threads)

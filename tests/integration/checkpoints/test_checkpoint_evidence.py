@@ -543,6 +543,40 @@ def test_a_version_replaces_the_evidence_about_code(project):
     assert "3 ran because checkpoint_version changed" in run.log
 
 
+def test_tasks_see_the_command_line_and_it_counts_for_those_that_read_it(project):
+    job = """
+        import sys, tools
+        @ftray.remote(checkpoint=True)
+        def direct(): return stamped(sys.argv[-1])
+        @ftray.remote(checkpoint=True)
+        def parsed():
+            import settings
+            return stamped(settings.ARGS.size)
+        @ftray.remote(checkpoint=True)
+        def other(): return stamped(tools.one())
+        start()
+        show(direct=direct.remote(), parsed=parsed.remote(), other=other.remote())
+    """
+    settings = """
+        import argparse
+        parser = argparse.ArgumentParser()
+        parser.add_argument("--size", type=int, default=0)
+        ARGS = parser.parse_args()
+    """
+    tools = """
+        import sys
+        def one(): return 1
+        def main(): print(sys.argv)
+        if __name__ == "__main__":
+            main()
+    """
+    project.write({"job.py": job, "settings.py": settings, "tools.py": tools})
+    assert project.run("--size", "2").values == {"direct": "2", "parsed": 2, "other": 1}
+    assert not project.run("--size", "2").ran
+    run = project.run("--size", "3")
+    assert (run.values, run.ran) == ({"direct": "3", "parsed": 3, "other": 1}, {"direct", "parsed"})
+
+
 def test_tools_and_unused_flags_do_not_prevent_resuming(project):
     job = """
         import argparse, re, tools
