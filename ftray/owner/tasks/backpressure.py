@@ -497,12 +497,15 @@ class Backpressure:
                 if (first := next((x for x in fit if _line_for_leases(x) not in busy), None)) is None:
                     return
                 task = first
-                if (saturated := self._saturated(full, task)) is not None:
+                # Two pipelines may each be saturated only while the line is held for the other.
+                if (saturated := self._saturated(full, task)) is not None and saturated not in line.left:
                     if saturated is not line.held_for:
+                        line.left.add(line.held_for)
                         self._hold_for(line, saturated)
                     return
                 line.released = [task, *(x for x in line.released if x.state is QUEUED)]
                 self._effects.append(_REVIEW)
+            line.left.clear()
             line.held_for.stall.on_progress()
             self.let_pass(task)
             self.outputs[task].is_tentative = not full and len(self.stored.capacities) > 1

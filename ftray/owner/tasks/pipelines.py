@@ -72,6 +72,8 @@ class Line(TaskQueue):
         super().__init__()
         self.consumers = consumers
         self.held_for = held_for
+        self.left: set[Pipeline] = set()
+        """The pipelines for which it was held before, since it has last released a task."""
         self.throttled: set[TaskRecord] = set()
         self.released: list[TaskRecord] = []
         """The latest tasks that were let through although the store was full, at most one of each class."""
