@@ -102,12 +102,13 @@ def test_workers_inherit_variables_and_arguments_as_of_the_creation(make, monkey
     def read(_):
         return os.environ.get("DATA_SET"), sys.argv
 
+    at_init = list(sys.argv)
     monkeypatch.setenv("DATA_SET", "north")
     monkeypatch.setattr(sys, "argv", ["script", "--fast"])
     with make() as workers:
         monkeypatch.setenv("DATA_SET", "south")
         assert list(workers.map(read, [0])) == [("north", ["script", "--fast"])]
-    assert ftray.get([ftray.remote(read).remote(0) for _ in range(4)]) == [(None, [""])] * 4
+    assert ftray.get([ftray.remote(read).remote(0) for _ in range(4)]) == [(None, at_init)] * 4
 
 
 LOOKUP = """

@@ -27,7 +27,7 @@ from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.prefetching import Prefetch
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.tasks.actor_calls import ActorCalls
-from ftray.raylet.raylet import Raylet
+from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.workers.fork_client import ForkClient
 from ftray.worker import main as worker_main
 from property_tests.searches.cluster.runner import run_scenario
@@ -45,7 +45,7 @@ def fixed_by(commit):
 
 @fixed_by("3f1ddc51")
 def drained_object_of_a_dead_owner_is_never_freed():
-    skip(Raylet, "_on_taken_over")
+    skip(UnreportedResults, "on_taken_over")
 
 
 @fixed_by("82bc29b8")
