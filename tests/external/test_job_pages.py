@@ -35,6 +35,9 @@ MODEL = bytes(range(256)) * 20_000
 TRAIN = f"""
 import os, time, ftray
 
+for percent in range(0, 101, 20):
+    print(f"\\repoch {{percent}}%", end="", flush=True)
+print(flush=True)  # The line ends before the output of a worker can arrive.
 ftray.init()
 os.makedirs("out", exist_ok=True)
 for name, data in (("out/model.bin", bytes(range(256)) * 20_000), ({ODD_NAME!r}, b"odd"), ("empty", b"")):
@@ -47,9 +50,7 @@ class Store:
 
 store = ftray.remote(num_cpus=0)(Store).options(name="weights", lifetime="detached", get_if_exists=True).remote()
 ftray.get(store.ping.remote())
-for percent in range(0, 101, 20):
-    print(f"\\repoch {{percent}}%", end="", flush=True)
-print("\\ntrained", flush=True)
+print("trained", flush=True)
 time.sleep(3600)
 """
 CYCLE = """
