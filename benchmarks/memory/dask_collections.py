@@ -36,7 +36,8 @@ def warm_up(run: Run, *modules: str) -> None:
 def measured(run: Run, *modules: str) -> Iterator[None]:
     """Building and optimising the graph is part of the time."""
     with run.system.as_dask_scheduler():
-        warm_up(run, *modules)
+        if not run.start_s:
+            warm_up(run, *modules)
         with run.measured():
             yield
 

@@ -18,7 +18,8 @@ SUITE = Suite(
     "run:measure",
     COMPARISONS,
     # `tables` is the absolute path of the folder that keeps the TPC-H tables. By default it is in the user's cache.
-    settings={"store_mb": 400, "tables": ""},
+    # With `whole`, the time includes the imports and the system's start.
+    settings={"store_mb": 400, "tables": "", "whole": False},
     mean_targets={DASK.label: 1.5},
 )
 QUERIES = (1, 3, 4, 5, 6, 10, 12, 14)

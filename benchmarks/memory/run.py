@@ -37,6 +37,8 @@ class Run:
     scale: float = 1.0
     tables: str = ""
     """The folder of the TPC-H tables."""
+    start_s: float = 0.0
+    """For a whole program, the time of its imports and of the system's start. It then has no warm-up."""
     figures: dict[str, float] = field(default_factory=dict)
 
     def scaled(self, count: int) -> int:
@@ -49,7 +51,8 @@ class Run:
     @contextmanager
     def measured(self, *modules: str) -> Iterator[None]:
         """Has the workers import `modules`. Then records the block's time, spilled bytes and peak private memory."""
-        self.system.warm(modules)
+        if not self.start_s:
+            self.system.warm(modules)
         spilled_before = self.system.spilled_bytes()
         sizes = [private_bytes()]
         done = threading.Event()
@@ -63,7 +66,7 @@ class Run:
         try:
             began = time.perf_counter()
             yield
-            self.figures[VALUE] = time.perf_counter() - began
+            self.figures[VALUE] = self.start_s + time.perf_counter() - began
         finally:
             done.set()
             sampler.join()
@@ -75,9 +78,11 @@ class Run:
 
 def measure(request: Request, recorder: Recorder) -> None:
     pin_to_cpus()
+    began = time.perf_counter()
     program = load(request.program)
     store_bytes = round(request.settings["store_mb"] * 1e6)
     with started(request.system, store_bytes, **request.settings.get("session", {})) as system:
-        run = Run(system, request.scale, str(folder_of(request)))
+        start_s = time.perf_counter() - began if request.settings["whole"] else 0.0
+        run = Run(system, request.scale, str(folder_of(request)), start_s)
         program(run, **request.arguments)
         recorder.sample(run.figures)

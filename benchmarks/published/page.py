@@ -1,7 +1,8 @@
 """Renders results as docs/benchmarks.md and as the README's table.
 
 Rule: nobody chooses what to show after a run. The page lists every loss, every failure and every row that is missing.
-The README gives the median and the range over all rows of a kind, and leaves the kind out unless all were measured.
+The README gives the median and the range over all rows of a kind, and leaves the kind out unless all were measured
+several times.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from benchmarks.figures import Figures
 from benchmarks.published.chart import TITLE
 from benchmarks.published.results import NAMES, Outcome, Results, times
-from benchmarks.published.sections import HEADLINES, SECTIONS, Headline, Section
+from benchmarks.published.sections import HEADLINE_RUNS, HEADLINES, SECTIONS, Headline, Section
 from benchmarks.rows import BEST, Row
 
 READING = """\
@@ -120,33 +121,30 @@ def page(results: Results) -> str:
     return "\n\n".join(blocks) + "\n"
 
 
-def _runs(headline: Headline, results: Results) -> str:
-    """Says how many measurements stand behind the figure that has the fewest."""
-    fewest = min(
-        len(outcome)
+def _has_enough_runs(headline: Headline, results: Results) -> bool:
+    return all(
+        len(outcome) >= HEADLINE_RUNS
         for row in headline.rows
-        for system, outcome in results.rows[row.name].items()
-        if system in ("ftray", *headline.systems) and isinstance(outcome, list)
+        for outcome in results.rows[row.name].values()
+        if isinstance(outcome, list)
     )
-    return "a single run" if fewest == 1 else f"the median of {fewest} runs"
 
 
-def headlines(results: Results) -> Iterator[tuple[str, str, str, str]]:
+def headlines(results: Results) -> Iterator[tuple[str, str, str]]:
     for headline in HEADLINES:
         systems = headline.systems
         found = [[speed for system, speed in results.speeds(row).items() if system in systems] for row in headline.rows]
-        if all(found):
+        if all(found) and _has_enough_runs(headline, results):
             speeds = [min(each) for each in found]
             *others, last = (NAMES.get(each, each) for each in systems)
             yield (
                 f"{headline.title}, {len(speeds)} benchmarks",
                 f"the best of {', '.join(others)} and {last}" if others else last,
                 f"{times(statistics.median(speeds))} ({times(min(speeds))} to {times(max(speeds))})",
-                f"{headline.timed}; {_runs(headline, results)}",
             )
 
 
 def readme_with(results: Results, readme: str) -> str:
     before, after = README_TABLE.split(readme)
-    headings = ("on two cores", "compared with", "ftray's speed", "what each benchmark times")
+    headings = ("on two cores", "compared with", "ftray's speed")
     return before + _table(headings, headlines(results)) + "\n" + after

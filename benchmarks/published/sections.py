@@ -17,6 +17,8 @@ from benchmarks.rows import BEST, COMPARISONS, Row
 from benchmarks.spot import rows as spot
 
 TIMEOUT_MAX_S = 300
+HEADLINE_RUNS = 3
+WHOLE = "The time includes the imports and the start of the system, and ends with the result."
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,10 @@ def _named(rows: Sequence[Row], names: str) -> list[Row]:
 
 def _grouped(rows: Sequence[Row], *groups: str) -> list[Row]:
     return [row for row in rows if row.group in groups]
+
+
+def _whole(rows: Sequence[Row]) -> list[Row]:
+    return [replace(row, settings={**row.settings, "whole": True}, repeats=HEADLINE_RUNS) for row in rows]
 
 
 EVERYDAY = Section(
@@ -70,8 +76,8 @@ SORTS = Section(
     "sorts",
     "Sorting more than the store holds",
     "Tasks cut blocks of random keys into ranges, and other tasks sort each range. The object store has 400 MB, so "
-    "both systems spill to disk. The time leaves out start-up and imports, and varies by a third between runs.",
-    _grouped(memory.ROWS, "sorts"),
+    f"both systems spill to disk. {WHOLE}",
+    _whole(_grouped(memory.ROWS, "sorts")),
 )
 SPOT = Section(
     "spot",
@@ -119,30 +125,22 @@ SECTIONS = (EVERYDAY, DASK, GRAPHS, SORTS, SPOT, RECOVERY, OPERATIONS, ENVELOPE)
 
 @dataclass(frozen=True, slots=True)
 class Headline:
-    """A line of the README's table."""
+    """A line of the README's table. Its rows are whole programs."""
 
     title: str
-    timed: str
-    """What the measurements include."""
     rows: Sequence[Row]
     """All rows of this kind of work."""
     systems: Sequence[str]
     """The alternatives, of which each row's best counts."""
 
 
-WITHOUT_START = "the computation, without start-up"
 HEADLINES = (
     Headline(
-        "scripts with pools and queues",
-        "whole programs, from start to exit",
-        EVERYDAY.rows,
-        ("multiprocessing", "concurrent.futures", "joblib", "mpire"),
+        "scripts with pools and queues", EVERYDAY.rows, ("multiprocessing", "concurrent.futures", "joblib", "mpire")
     ),
-    Headline("Dask's arrays and frames", WITHOUT_START, DASK.rows, ("dask",)),
-    Headline("Dask graphs of many small steps, and xarray", WITHOUT_START, GRAPHS.rows, ("dask", "frisky")),
-    Headline("sorting 2 GB with a store of 400 MB", WITHOUT_START, SORTS.rows, ("ray",)),
+    Headline("sorting 2 GB with a store of 400 MB", SORTS.rows, ("ray",)),
 )
-"""Recovery times and empty calls have no line: their large ratios do not tell how long a program takes."""
+"""Rows that leave out the start have no line: their ratios do not tell how long a program takes."""
 
 
 def _as_published(row: Row, section: Section) -> Row:

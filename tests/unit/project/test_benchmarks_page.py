@@ -52,18 +52,20 @@ def test_losses_failures_and_missing_rows_are_listed() -> None:
     assert f"- {EVERYDAY.title}: all rows." in missing and "query 14" in missing and SORTS.title not in missing
 
 
-def test_a_headline_covers_all_rows_of_its_kind_and_admits_single_runs() -> None:
-    rows = ROWS | {"sort-40": {"ftray": [1.0, 1.0, 1.0], "ray": [4.0, 4.0, 4.0]}}
-    ((title, against, speed, timed),) = headlines(Results("Made up.", {}, rows))
-    assert (title, against, speed) == ("sorting 2 GB with a store of 400 MB, 2 benchmarks", "Ray", "12× (4.0× to 20×)")
-    assert timed == "the computation, without start-up; a single run"
+def test_a_headline_covers_all_rows_of_its_kind_and_needs_several_runs_of_each() -> None:
+    rows = ROWS | {"sort-40": {"ftray": [1.0] * 3, "ray": [4.0] * 3}}
+    assert not list(headlines(Results("Made up.", {}, rows)))
+    rows["sort-300"] = {"ftray": [1.0] * 3, "ray": [20.0] * 3}
+    (headline,) = headlines(Results("Made up.", {}, rows))
+    assert headline == ("sorting 2 GB with a store of 400 MB, 2 benchmarks", "Ray", "12× (4.0× to 20×)")
 
 
 def test_everyday_scripts_have_a_mean_and_a_headline_against_the_best_alternative() -> None:
-    rows = {row.name: {"ftray": [1.0], "joblib": [9], "mpire": [2 if row.in_mean else 0.5]} for row in EVERYDAY.rows}
+    times = {"ftray": [1.0] * 3, "joblib": [9] * 3}
+    rows = {row.name: times | {"mpire": [2 if row.in_mean else 0.5] * 3} for row in EVERYDAY.rows}
     results = Results("Made up.", {}, rows)
     assert "rows is 2.0×. The slowest is" in page(results)
-    assert [speed for _, _, speed, _ in headlines(results)] == ["2.0× (0.50× to 2.0×)"]
+    assert [speed for _, _, speed in headlines(results)] == ["2.0× (0.50× to 2.0×)"]
 
 
 def test_graphs_have_a_mean_against_each_alternative() -> None:
