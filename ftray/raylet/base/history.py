@@ -9,6 +9,7 @@ Rule: an owner that is killed, for example by `ftray.kill`, cannot report how it
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -35,7 +36,7 @@ PERIOD_MS = 2_000.0
 _RELEASES = {each.subject: kind for kind, each in COUNTED.items() if each.effect == RELEASED}
 
 
-class PacedWriter:
+class PacedWriter(ABC):
     """Writes to the history at a limited rate, and only after its earlier writes have ended."""
 
     def __init__(self, reactor: Reactor, gcs: GcsClient, rate: WriteRate, delay_ms: float) -> None:
@@ -46,12 +47,12 @@ class PacedWriter:
         self._scheduled = False
         self._sequence = self._in_flight = 0
 
-    def has_unwritten(self) -> bool:
-        raise NotImplementedError
+    @abstractmethod
+    def has_unwritten(self) -> bool: ...
 
+    @abstractmethod
     def flush(self) -> None:
         """Writes now, ahead of this node's later commands."""
-        raise NotImplementedError
 
     def _put(self, key: bytes, value: bytes) -> None:
         self._in_flight += 1

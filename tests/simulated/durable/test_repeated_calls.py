@@ -575,7 +575,7 @@ def test_the_calls_of_an_unfinished_block_are_remembered_until_a_late_delivery(c
     on_uses_get = OwnerState.on_uses_get
     with patch.object(OwnerState, "on_uses_get", refuse_ends):
         ftray.wait([in_a_task(consume, crashes, max_retries=0)])
-    time.sleep(5)
+    time.sleep(5)  # In virtual time, the actor reviews its journal before the item is delivered again.
     get(in_a_task(consume, False))
     assert get(till.read.remote()) == ["a"]
 

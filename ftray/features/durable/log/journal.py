@@ -193,8 +193,10 @@ class Journal:
             own = other.matched[-1]
             if other.cleanup and own.id in holder.runs and not own.accepts_differences:
                 run, first = position_of_call(other.cleanup)
-                for later, later_id in other.held.items() if position_of_call(call_id) < (run, first) else ():
-                    if (run, first) <= position_of_call(later_id) and self.entries[later].is_required:
+                for later, later_id in reversed(other.held.items()) if position_of_call(call_id) < (run, first) else ():
+                    if (run, 0) <= (position := position_of_call(later_id)) < (run, first):
+                        break  # Scanning the earlier calls for each repetition would take quadratic time.
+                    if position >= (run, first) and self.entries[later].is_required:
                         return self.entries[later].method
         return ""
 
