@@ -124,6 +124,7 @@ class ObjectRefGenerator[R]:
             try:
                 check_current(self._ftray_completion_ref)
                 core.runtime.features.on_waiting(False)
+                core.runtime.features.on_awaited(head_id)
                 await waiter.wait()
                 done = True
             finally:

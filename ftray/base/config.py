@@ -80,7 +80,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     fence_leases: int = 1
     """0: only a worker gives back its queued tasks and sends its replies, and only an owner returns its leases."""
     block_notice_ms: int = 2
-    """A worker that has waited this long in `get` lends its CPU to others."""
+    """A worker that has waited this long for an object lends its CPU to others."""
     handshake_timeout_ms: int = 10_000
     """Incoming connections must authenticate within this time. Live drivers and workers get unlimited time to answer.
     """

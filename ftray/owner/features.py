@@ -228,6 +228,9 @@ class Feature:
         """Blocks a task until the waiter is done, and lends its CPU. False after the timeout. Not under the lock."""
         return False
 
+    def on_awaited(self, object_id: bytes) -> None:
+        """User code waits for a pending object in a coroutine or a future. Not under the lock."""
+
     def upcoming_arguments(self) -> Iterable[bytes]:
         """The values in this node's store that queued tasks will read."""
         return ()

@@ -27,6 +27,7 @@ from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.attempt_reports import AttemptReports
+from ftray.worker.execution.awaits import Awaits
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.deferred_calls import DeferredCalls
@@ -128,6 +129,7 @@ class Execution(Feature):
             report,
         )
         directory = WorkerDirectory(runtime)
+        self._awaits = Awaits(runtime, state, objects, cpu)
         self.runner = runner = TaskRunner(
             runtime,
             state,
@@ -140,6 +142,7 @@ class Execution(Feature):
             clock,
             libraries,
             directory,
+            self._awaits,
         )
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
         cancels = CancelHandler(
@@ -234,6 +237,9 @@ class Execution(Feature):
 
     def block_task(self, waiter: Any, timeout_s: float | None, object_ids: Iterable[bytes] | None) -> bool:
         return self.cpu.block(waiter, timeout_s, object_ids)
+
+    def on_awaited(self, object_id: bytes) -> None:
+        self._awaits.add(object_id)
 
     def upcoming_arguments(self) -> Iterable[bytes]:
         return self._arguments.upcoming()

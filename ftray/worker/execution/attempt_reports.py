@@ -13,6 +13,7 @@ from msgspec import Struct
 from ftray.base import system
 from ftray.base.wire.reactor import Alarm, Link
 from ftray.base.wire.task_messages import AttemptReport
+from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.costs import OwnerCosts
 from ftray.worker.execution.state import WorkerState
@@ -38,9 +39,8 @@ class AttemptReports:
         self._parent_link: Link | None = None
         self._alarm = Alarm(runtime.reactor, self._announce)
 
-    def on_blocked(self) -> None:
-        """The calling thread gives up its CPU."""
-        context = self._runtime.context()
+    def on_blocked(self, context: TaskContext) -> None:
+        """A thread of this task or call gives up its CPU."""
         link: Link | None = getattr(context, "link", None)
         task_id = context.task_id
         if link is None or task_id not in self._state.started:
@@ -51,8 +51,7 @@ class AttemptReports:
         self._waits.setdefault(task_id, _Wait(link, system.perf_counter())).threads += 1
         self._alarm.set(ANNOUNCE_MS)
 
-    def on_unblocked(self) -> None:
-        task_id = self._runtime.context().task_id
+    def on_unblocked(self, task_id: bytes) -> None:
         if (wait := self._waits.get(task_id)) is None:
             return
         wait.threads -= 1

@@ -29,6 +29,7 @@ from ftray.base.wire.reactor import Link, wake
 from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Waiter, block, time_left
 from ftray.worker.execution.attempt_reports import AttemptReports
@@ -102,34 +103,41 @@ class CpuRelease:
 
     def release(self, awaited: Awaited = AWAITS_ANYTHING) -> None:
         """A thread blocks: releases the CPU and returns the queued tasks."""
-        runtime = self._runtime
-        with runtime.lock:
-            self._reports.on_blocked()
-            self.blocked_threads += 1
-            if self.blocked_threads == 1:
-                self._events.waiting_since_s = system.perf_counter()
-                former, self._blocked_task = self._blocked_task, runtime.context().task_id
-                self._raylet.send(WorkerBlocked(awaited, former not in (b"", self._blocked_task)))
-                if self._state.actor is None:
-                    self._return_tasks()
-                    runtime.reactor.watch(self._receiver.reactor.events_fileno(), self._return_tasks)
-                runtime.flush()
+        with self._runtime.lock:
+            self.on_blocked(self._runtime.context(), awaited)
         self._receiver.flush_channels()
 
     def reacquire(self, task_id: bytes, started_s: float) -> None:
         """Undoes `release`, and records the task's wait."""
-        runtime = self._runtime
         self._events.record_wait(task_id, started_s)
-        with runtime.lock:
-            self._reports.on_unblocked()
-            self.blocked_threads -= 1
-            if self.blocked_threads == 0:
-                self._events.waiting_since_s = 0.0
-                self._raylet.send(WorkerUnblocked())
-                if self._state.actor is None:
-                    runtime.reactor.unwatch(self._receiver.reactor.events_fileno())
-                    self._receiver.wake()
-                runtime.flush()
+        with self._runtime.lock:
+            self.on_unblocked(self._runtime.context().task_id)
+
+    def on_blocked(self, context: TaskContext, awaited: Awaited = AWAITS_ANYTHING) -> None:
+        """Under the runtime's lock, like `on_unblocked`."""
+        runtime = self._runtime
+        self._reports.on_blocked(context)
+        self.blocked_threads += 1
+        if self.blocked_threads == 1:
+            self._events.waiting_since_s = system.perf_counter()
+            former, self._blocked_task = self._blocked_task, context.task_id
+            self._raylet.send(WorkerBlocked(awaited, former not in (b"", self._blocked_task)))
+            if self._state.actor is None:
+                self._return_tasks()
+                runtime.reactor.watch(self._receiver.reactor.events_fileno(), self._return_tasks)
+            runtime.flush()
+
+    def on_unblocked(self, task_id: bytes) -> None:
+        runtime = self._runtime
+        self._reports.on_unblocked(task_id)
+        self.blocked_threads -= 1
+        if self.blocked_threads == 0:
+            self._events.waiting_since_s = 0.0
+            self._raylet.send(WorkerUnblocked())
+            if self._state.actor is None:
+                runtime.reactor.unwatch(self._receiver.reactor.events_fileno())
+                self._receiver.wake()
+            runtime.flush()
 
     def on_recall(self, message: RecallTasks) -> None:
         """Returns these tasks to their owner if they have not started, under the runtime's lock."""

@@ -21,6 +21,7 @@ from ftray.owner.shell.runtime.fork_guard import end_child
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
+from ftray.worker.execution.awaits import Awaits
 from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.libraries import LibraryWatch
@@ -46,6 +47,7 @@ class TaskRunner:
         clock: AttemptClock,
         libraries: LibraryWatch,
         directory: WorkerDirectory,
+        awaits: Awaits,
     ) -> None:
         self._runtime = runtime
         self._state = state
@@ -57,6 +59,7 @@ class TaskRunner:
         self._output = output
         self._clock = clock
         self._directory = directory
+        self._awaits = awaits
         self._current_directory = runtime.directory
         self._libraries = libraries if libraries.is_preloaded else None
         self._before_user_code = before_user_code
@@ -154,6 +157,8 @@ class TaskRunner:
             args = kwargs = None
             if state.forked:
                 end_child()
+            if self._awaits.task is not None:  # The owner must learn of the wait before it gets the run time.
+                self._awaits.end_task()
             self._results.succeed(link, message, result, started, held)
             result = None
         except ArgumentsPendingError as pending:
@@ -168,6 +173,8 @@ class TaskRunner:
         finally:
             current_task.reset(variable)
             context.progress = context.call = None  # They may be large, and caches keep the last context.
+            if self._awaits.task is not None:
+                self._awaits.end_task()
             if held:
                 state.payload = b""
             del state.started[task_id]

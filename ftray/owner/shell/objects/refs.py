@@ -196,6 +196,7 @@ class ObjectRef(Generic[R_co]):
         else:
             objects.callbacks.prepare()
             future.listen(partial(objects.when_ready, self._id))
+            objects.runtime.features.on_awaited(self._id)
         return future
 
     def as_future(self) -> asyncio.Future[R_co]:
@@ -219,6 +220,7 @@ class ObjectRef(Generic[R_co]):
             objects.runtime.awaiting[wake] = (self._id, objects.runtime.context())
             submitted_s = objects.submitted_s(self._id)
             try:
+                objects.runtime.features.on_awaited(self._id)
                 await wait()
             except GeneratorExit:  # The garbage collector may raise it in a thread that holds the lock.
                 raise
