@@ -182,9 +182,11 @@ def check(step: s.Drill, outcome: Outcome, faults: FaultSummary) -> Iterator[Vio
 def _errors(step: s.Drill, faults: FaultSummary) -> set[str]:
     if not faults.total:
         return set()
+    # A restarted job's reservation may meet no exception, and then leaves out the cleanup of the first start.
+    strays = {"RepeatedCallError"} if isinstance(step, s.Purchase) and "reserver" in step.callers else set()
     if isinstance(step, s.Billing | s.Purchase) and faults.total == faults.driver_lost and not faults.stalls:
         return set()
-    errors = {e.ACTOR_DIED, e.UNAVAILABLE, e.CRASHED, e.NODE_DIED, e.NO_HEAD, e.NO_MEMORY, *e.NO_ROOM}
+    errors = strays | {e.ACTOR_DIED, e.UNAVAILABLE, e.CRASHED, e.NODE_DIED, e.NO_HEAD, e.NO_MEMORY, *e.NO_ROOM}
     if isinstance(step, s.Payroll) or faults.may_lose_all_copies or faults.corruptions:
         errors.update((e.OWNER_DIED, e.LOST, e.NOT_REBUILT, e.EXHAUSTED, e.EVICTED))
     if isinstance(step, s.Payroll) and step.stamped and faults.node_deaths:

@@ -6,7 +6,7 @@ Each order draws a ticket from a detached shop, is sold under that ticket, and i
 first ticket, and equal calls must match one by one. Each attempt also reads the shop a different number of times.
 Every caller fails once after its purchases, by its own error or by that of a call which must then run again. The driver
 is one start of a job that the simulator may restart. The result lists an order once for each sale, and -1 for each
-ticket or count too many or too few.
+ticket or count too many or too few. One caller buys only under a reservation, which its failed attempt has released.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ SOURCE = """\
 class Shop:
     def __init__(self):
         self.sales = []
-        self.tickets = self.counted = 0
+        self.tickets = self.counted = self.claims = 0
         self.refused = set()
+        self.holds = set()
 
     def ticket(self):
         self.tickets += 1
@@ -43,6 +44,16 @@ class Shop:
         if tuple(orders) not in self.refused:
             self.refused.add(tuple(orders))
             raise ZeroDivisionError("try again")
+
+    def hold(self, name):
+        self.holds.add(name)
+
+    def claim(self, name):
+        self.claims += 1
+        return name in self.holds
+
+    def release(self, name):
+        self.holds.discard(name)
 
     @ftray.method(read_only=True)
     def has_sold(self, orders):
@@ -86,6 +97,25 @@ def buy_with_progress(step, shop, orders, size):
             ftray.save_progress(done + 1)
 
 
+def reserve(shop):
+    ftray.get(shop.hold.remote("shelf"))
+    try:
+        1 // attempt()
+        return ftray.get(shop.claim.remote("shelf"))
+    finally:
+        ftray.get(shop.release.remote("shelf"))
+
+
+def buy_reserved(step, shop, orders, size):
+    task = ftray.remote(num_cpus=0, max_retries=-1, retry_exceptions=[ZeroDivisionError])(reserve)
+    try:
+        if not ftray.get(task.remote(shop)):
+            return
+    except ftray.exceptions.RepeatedCallError:
+        pass
+    buy(step, shop, orders, size)
+
+
 class Buyer:
     def run(self, work, *args):
         return work(*args)
@@ -99,6 +129,8 @@ def start_purchase(caller, *args):
     retries = dict(retry_exceptions=[ZeroDivisionError])
     if caller == "driver":
         return ftray.put(buy(*args))
+    if caller == "reserver":
+        return ftray.put(buy_reserved(*args))
     if caller == "method":
         buyer = ftray.remote(max_restarts=-1, max_task_retries=-1)(Buyer).remote()
         return buyer.run.options(**retries).remote(buy_and_fail, *args, caller)

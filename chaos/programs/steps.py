@@ -433,7 +433,7 @@ class Billing(_Step, frozen=True):
     """The tasks among the callers are checkpointed."""
 
 
-Buyer = Literal["driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable"]
+Buyer = Literal["driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver"]
 
 
 class Purchase(_Step, frozen=True):

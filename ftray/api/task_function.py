@@ -8,6 +8,7 @@ once.
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
@@ -26,6 +27,7 @@ from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
 from ftray.base import system
 from ftray.base.ids import GROUP_ID_BYTES, INDEX0, return_ids
+from ftray.base.wire.ancestry import in_cleanup
 from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError
@@ -275,7 +277,7 @@ class RemoteFunction(Runs[F]):
         )
         if (ancestry := context.ancestry) is None:
             ancestry = core.repetitions.ancestry_in(context)
-        task.ancestry = ancestry
+        task.ancestry = in_cleanup(ancestry) if ancestry and sys.exception() is not None else ancestry
         if count != 1:
             task.slices = binding.slices
         if runtime.features.watches_all and core.outbox and (earlier := core.outbox.results_of_earlier_run(task, data)):

@@ -22,6 +22,8 @@ from ftray.base.ids import PREFIX_BYTES, TASK_ID_BYTES
 from ftray.base.pickled_names import stable_name
 
 DIGEST_BYTES = 8
+MARK_BYTES = DIGEST_BYTES + 1
+"""A call's *mark* follows its `Caller`: the digest of the call, and a byte that says whether it is a cleanup."""
 ANCESTRY_BYTES_MAX = 16 << 10
 LEVELS_KEPT = 16
 """A longer ancestry keeps this many levels at each of its ends."""
@@ -62,6 +64,8 @@ class Level(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_repeated: bool = False
     accepts_differences: bool = False
     skips: tuple[Skip, ...] = ()
+    is_cleanup: bool = False
+    """Whether this attempt was handling an exception when it submitted the level below."""
 
 
 class Caller(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -96,6 +100,10 @@ def ancestry_of(level: Level) -> bytes:
     for each in levels[:LEVELS_KEPT] + levels[LEVELS_KEPT:][-LEVELS_KEPT:]:
         ancestry = encode(replace(each, parent=ancestry))
     return ancestry
+
+
+def in_cleanup(ancestry: bytes) -> bytes:
+    return encode(replace(last_level(ancestry), is_cleanup=True))
 
 
 def levels_of(ancestry: bytes) -> list[Level]:

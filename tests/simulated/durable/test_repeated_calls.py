@@ -157,36 +157,104 @@ def test_the_call_whose_error_was_retried_is_not_missed_after_a_restart_of_the_a
     assert retried(work, "task") == 2
 
 
-@pytest.mark.parametrize("where", ["task", "block"])
+def fail_once(path):
+    if not path.exists():
+        path.touch()
+        raise KeyError("the first attempt")
+
+
+def clear(till):
+    get(till.clear.remote())
+
+
+CLEANUPS = {
+    "call": clear,
+    "unanswered call": lambda till: till.clear.remote(),
+    "subtask": lambda till: get(in_a_task(clear, till)),
+    "other actor": lambda till: get(ftray.get_actor("desk").run.remote(clear, till)),
+}
+
+
+@pytest.mark.parametrize("where", ["task", "subtask", "block"])
+@pytest.mark.parametrize("cleanup", CLEANUPS)
 @simulated()
-def test_a_retry_does_not_trust_a_result_that_the_cleanup_has_undone(cluster, tmp_path, where):
+def test_a_retry_does_not_trust_a_call_that_the_cleanup_has_undone(cluster, tmp_path, where, cleanup):
+    def work():
+        get(till.open.remote())
+        try:
+            fail_once(tmp_path / "failed")
+        finally:
+            CLEANUPS[cleanup](till)
+            get(till.read.remote())
+
+    till = Till.remote()
+    _desk = Till.options(name="desk").remote()
+    with pytest.raises(RepeatedCallError, match="Till.(clear|run) from an `except` or `finally`"):
+        retried(work, where)
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+@simulated()
+def test_a_cleanup_is_known_after_a_crash_and_a_restart_of_the_actor(cluster, is_answered):
+    def work():
+        get(in_a_task(lambda: get(till.open.remote())))
+        with contextlib.suppress(ZeroDivisionError):
+            try:
+                1 / attempt()
+            finally:
+                cleared = till.clear.remote()
+                if is_answered or not attempt():
+                    get(cleared)
+        if not attempt():
+            ftray.kill(till, no_restart=False)
+
+    till = Till.remote()
+    with pytest.raises(RepeatedCallError, match="Till.clear from an"):
+        twice(work)
+
+
+@simulated()
+def test_a_retry_may_fail_and_clean_up_in_the_same_way(cluster):
     def work():
         place = get(till.add.remote("holder"))
         try:
-            if not (tmp_path / "failed").exists():
-                (tmp_path / "failed").touch()
-                raise KeyError("the first attempt")
-            return place
-        finally:
-            till.clear.remote()
+            raise KeyError("each attempt")
+        except KeyError:
+            get(in_a_task(clear, till))
+            till.open.remote()
+        return place, get(till.read.remote())
 
     till = Till.remote()
-    with pytest.raises(RepeatedCallError, match="Till.add has had its effect .* and called clear"):
-        retried(work, where)
+    assert twice(work) == (1, ["open"])
+
+
+@simulated()
+def test_a_cleanup_without_an_earlier_change_of_its_actor_is_repeated(cluster, tmp_path):
+    def work():
+        get(till.add.remote("paid"))
+        try:
+            fail_once(tmp_path / "failed")
+        finally:
+            get(till.read.remote())
+            get(tracker.add.remote("ended"))
+
+    till, tracker = Till.remote(), Till.remote()
+    retried(work, "task")
+    assert get([till.read.remote(), tracker.read.remote()]) == [["paid"], ["ended"]]
 
 
 @simulated()
 def test_a_retry_fails_if_its_new_call_has_run_after_the_cleanup_that_follows_it(cluster):
     def work():
-        get(till.add.remote("holder"))
+        get(till.open.remote())
         if attempt():
-            get(till.open.remote())
+            get(till.add.remote("sale"))
         get(till.clear.remote())
         if not attempt():
             raise KeyError("the first attempt")
 
     till = Till.remote()
-    with pytest.raises(RepeatedCallError, match="after its new call of open the call of Till.clear"):
+    with pytest.raises(RepeatedCallError, match="after its new call of add the call of Till.clear"):
         retried(work, "task")
 
 

@@ -11,6 +11,7 @@ from chaos.programs import Program, Shape
 from chaos.programs.steps import Purchase
 from ftray.chaos.faults import Fault
 from ftray.features.durable.caller.repetitions import Repetitions
+from ftray.features.durable.log.journal import Journal
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Scenario
@@ -28,7 +29,7 @@ def scenario(callers, *faults):
     ("kind", "callers"),
     [
         ("kill_worker", ("task", "subtasks", "method", "durable")),
-        ("kill_driver", ("driver", "progress", "actor", "checkpointed")),
+        ("kill_driver", ("driver", "progress", "actor", "checkpointed", "reserver")),
     ],
 )
 def test_a_purchase_is_made_once(kind, callers):
@@ -37,14 +38,20 @@ def test_a_purchase_is_made_once(kind, callers):
     assert any(f"FAULT {kind}" in line for line in report.log)
 
 
+def trust_undone_calls():
+    skip(Journal, "_may_have_undone", False)
+    skip(Journal, "overtaken", [])
+
+
 @pytest.mark.parametrize(
     ("plant", "caller", "symptom"),
     [
         (partial(skip, Repetitions, "describe"), "task", "has delivered [0, 0, 1, 1, 2, 2]"),
         (partial(skip, Repetitions, "ancestry_in", b""), "subtasks", "has delivered [0, 0, 1, 1, 2, 2]"),
         (partial(skip, Repetitions, "on_progress_loaded"), "progress", "RepeatedCallError"),
+        (trust_undone_calls, "reserver", "has delivered []"),
     ],
-    ids=["no journal", "no ancestry", "no position"],
+    ids=["no journal", "no ancestry", "no position", "no cleanup"],
 )
 def test_a_purchase_finds_a_mistake(plant, caller, symptom):
     assert symptom in run_scenario(scenario((caller,)), prepare=plant).message

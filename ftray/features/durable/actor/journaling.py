@@ -15,7 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftray.base.serialization.errors import error_payload
-from ftray.base.wire.ancestry import DIGEST_BYTES
+from ftray.base.wire.ancestry import MARK_BYTES
 from ftray.base.wire.messages import PeerHello
 from ftray.exceptions import RepeatedCallError
 from ftray.features.durable.actor.kept_replies import KeptReplies, RefLoader
@@ -71,7 +71,7 @@ class Journaling:
 
     def must_stage_first(self, call: Call) -> bool:
         """Whether the batch may have the call that this one repeats. It also sets `call.holder`."""
-        if not (caller := call.message.caller[:-DIGEST_BYTES]):
+        if not (caller := call.message.caller[:-MARK_BYTES]):
             return False
         if caller != self._latest[0]:  # Only another caller's call can give this one a rival.
             with self._runtime.lock:
@@ -87,7 +87,7 @@ class Journaling:
         if not call.holder.matched:
             return False
         message = call.message
-        call.digest = message.caller[-DIGEST_BYTES:]
+        call.digest = message.caller[-MARK_BYTES:-1]
         if message.deps:
             positions = [dependency.position for dependency in message.deps]
             values = tuple(kwargs[x] if isinstance(x, str) else args[x] for x in positions)
@@ -101,7 +101,6 @@ class Journaling:
             has_arguments = bool(message.args_bytes or message.deps)
             call.repeats = call.repeats or journal.find(holder, message.method, call.digest, has_arguments) or b""
             is_lost = not call.repeats and journal.may_be_lost(holder, message.method)
-            cleanup = call.repeats in journal.entries and journal.undone_by(holder, call.repeats)
         if is_lost:
             call.digest = b""
             call.reply = self._refusal(
@@ -109,14 +108,6 @@ class Journaling:
                 "was refused, because it may repeat one of an earlier attempt that has had its effect. The actor no "
                 f"longer knows: it remembers {journal.calls_max:,} calls of work that may run again. {REMEDIES}, or "
                 "raise the setting journal_calls_max",
-            )
-        elif cleanup:
-            call.reply = self._refusal(
-                message.method,
-                f"has had its effect in an earlier attempt, which then raised an exception and called {cleanup}. That "
-                "may have undone this call, so its first result is no longer safe to use. If both calls should run in "
-                "each attempt, as for a lock, declare both methods with @ftray.method(idempotent=True). If "
-                f"{cleanup} undoes nothing, declare only that method so",
             )
         elif call.repeats:
             entry = journal.entries.get(call.repeats)
@@ -167,6 +158,8 @@ class Journaling:
             if holder not in entries:
                 entries[holder] = {}
             entry = JournalEntry(holder.key, call.digest, method, reply, is_required, pinned_bytes, (), is_unchanged)
+            if message.caller[-1]:
+                entry.is_cleanup, entry.has_submitted = True, call.has_submitted
             entries[holder][key] = entry
         return entries
 
@@ -187,7 +180,8 @@ class Journaling:
             self._unchanged = self._unchanged.intersection([*self._replies, *(call.key for call in batch)])
         for call in batch:
             if call.repeats:
-                journal.repeat(journal.holder(call.holder.caller), call.repeats, call.key)
+                is_cleanup = bool(call.message.caller[-1])
+                journal.repeat(journal.holder(call.holder.caller), call.repeats, call.key, is_cleanup)
         for holder, added in entries.items():
             journal.add(journal.holder(holder.caller), added)
         if self.finished is not None:
@@ -205,7 +199,7 @@ class Journaling:
         reply(b"" if query.key in self._unchanged else b"yes")
 
     def on_raised(self, peer: PeerHello, query: Raised, reply: Callable[[bytes], None]) -> None:
-        self.journal.on_raised(self.journal.holder(query.caller), query.errors, query.cleanup)
+        self.journal.on_raised(self.journal.holder(query.caller), query.errors)
         self.on_added()
         reply(b"")
 
@@ -215,7 +209,8 @@ class Journaling:
         left = journal.unmatched(holder, query.with_subtasks, query.unanswered)
         self.on_added()
         more = f" and {len(left) - 1:,} more" if len(left) > 1 else ""
-        found = [f"a call of {self._class_name}.{left[0].method}{more}"] if left else []
+        where = " from an `except` or `finally`" if left and left[0].is_cleanup else ""
+        found = [f"a call of {self._class_name}.{left[0].method}{where}{more}"] if left else []
         if not left and (methods := journal.overtaken(holder)):
             found.append(f"after its new call of {methods[1]} the call of {self._class_name}.{methods[2]}")
         if query.reused is not None and query.with_subtasks:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, encode, last_level
+from ftray.base.wire.ancestry import MARK_BYTES, Caller, encode, last_level
 from ftray.exceptions import RepeatedCallError, TaskError
 from ftray.features.durable.caller.attempts import Attempt
 from ftray.features.durable.caller.journal_queries import Raised, Unmatched, ask_actor
@@ -50,7 +50,7 @@ def check_end(owner: Owner, attempt: Attempt, name: str, reused: dict[str, int] 
         is_quiet = bool(callees) and level.is_repeated and _is_quiet(owner, attempt)
         for actor_id in callees:
             calls = [x for x in attempt.unfinished() if x.actor is not None and x.actor.actor_id == actor_id]
-            unanswered = [call.ancestry[-DIGEST_BYTES:] for call in calls]
+            unanswered = [call.ancestry[-MARK_BYTES:] for call in calls]
             query = Unmatched(attempt.caller or encode(Caller(attempt.ancestry)), is_quiet, unanswered, reused)
             answers.append(Answer())
             ask_actor(owner, actor_id, query, answers[-1].give)
@@ -72,9 +72,8 @@ def describe_error(attempt: Attempt, error: BaseException) -> Raised | None:
             chain[id(link)] = link
             links += link.__cause__, link.__context__
     errors = [class_names(x.cause)[0] for x in chain.values() if isinstance(x, TaskError) and x.cause is not None]
-    cleanup = attempt.cleanup[1] if attempt.cleanup and attempt.cleanup[0] in chain else b""
     if errors or attempt.caller:
-        return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors, cleanup)
+        return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors)
     return None
 
 

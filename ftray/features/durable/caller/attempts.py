@@ -7,7 +7,6 @@ Rule: an ordinary actor's calls run below its creator, not below their caller, b
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,7 @@ class Attempt:
     """One attempt of a task, an actor call or a job, or one block of a queue."""
 
     __slots__ = (
-        "ancestry", "callees", "caller", "calls", "cleanup", "context", "creator", "is_below_repeated", "is_own",
+        "ancestry", "callees", "caller", "calls", "context", "creator", "is_below_repeated", "is_cleanup", "is_own",
         "item_id", "starts", "taken_from",
     )  # fmt: skip
 
@@ -45,21 +44,17 @@ class Attempt:
         self.caller = b""
         """The encoded `Caller`, once the attempt has called a durable actor."""
         self.is_below_repeated = False
+        self.is_cleanup = False
+        """Whether it, or a task above it, was submitted while an exception was handled."""
         self.callees: dict[bytes, None] = {}
         """The durable actors that it has called, or whose handles it has had."""
         self.calls: deque[TaskRecord] = deque()
         """The attempt's calls, from the oldest that is unfinished."""
-        self.cleanup: tuple[int, bytes] | None = None
-        """If its latest calls were made while it handled an exception: that exception's id, and the first call's."""
         self.starts: dict[object, tuple[int, tuple[Skip, ...]]] = {}
         """By saved value: the number at which it was first loaded, and what it skipped then."""
 
     def add(self, call: TaskRecord) -> None:
         self.callees[call.actor.actor_id] = None
-        if (handled := sys.exception()) is None:
-            self.cleanup = None
-        elif self.cleanup is None or self.cleanup[0] != id(handled):
-            self.cleanup = id(handled), call.task_id
         calls = self.calls
         calls.append(call)
         while calls[0] is not call and calls[0].state is ENDED:

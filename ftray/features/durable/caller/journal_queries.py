@@ -47,7 +47,6 @@ class Raised(PeerQuery):
     what = "raised"
     caller: bytes
     errors: list[str]
-    cleanup: bytes
 
 
 class HasChanged(PeerQuery):

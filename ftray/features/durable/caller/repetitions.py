@@ -10,6 +10,7 @@ Rules
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable
 from functools import partial
@@ -122,7 +123,7 @@ class Repetitions(Feature):
         return attempt
 
     def describe(self, context: TaskContext, callee: bytes, task: TaskRecord, args: Any, kwargs: Any) -> Attempt | None:
-        """Gives a call of a durable actor its caller and its digest, unless that caller cannot run again. The attempt
+        """Gives a call of a durable actor its caller and its mark, unless that caller cannot run again. The attempt
         that it returns must get the submitted call."""
         task.is_journaled = True
         attempt = self.attempt_in(context)
@@ -132,9 +133,8 @@ class Repetitions(Feature):
             positions = {position for position, _ in task.deps}
             args = tuple(None if at in positions else value for at, value in enumerate(args))
             kwargs = {name: value for name, value in kwargs.items() if name not in positions}
-        task.ancestry = attempt.caller + digest_of_call(
-            f"{task.method} {task.num_returns}", args, kwargs, self._name_of
-        )
+        digest = digest_of_call(f"{task.method} {task.num_returns}", args, kwargs, self._name_of)
+        task.ancestry = b"%b%b%c" % (attempt.caller, digest, attempt.is_cleanup or sys.exception() is not None)
         return attempt
 
     def _introduce(self, attempt: Attempt) -> bool:
@@ -149,6 +149,7 @@ class Repetitions(Feature):
         is_named = attempt.is_own and levels[-1].kind is not Kind.ITEM
         name = (context.function_name, digest_of_payload(bytes(context.call[1]))) if is_named and context.call else ()
         attempt.caller = encode(Caller(ancestry, *name))
+        attempt.is_cleanup = any(level.is_cleanup for level in levels)
         attempt.is_below_repeated = any(level.is_repeated for level in levels)
         if attempt.is_below_repeated and (worker := self._worker()) is not None:
             worker.has_repeated_work = True

@@ -13,15 +13,17 @@ Rules
 - A call that has changed nothing is repeated only if its attempt has changed something afterwards. Running it again
   would let it see that change, or undo it as `reset()` does. A later read is fresh, so that a retry can succeed.
   Of a caller's equal reads between two of its changes, only the first and the last stay, so no polling is replayed.
-- An attempt that raises may be retried for that error. Its later attempts do not repeat the call whose error it was,
-  and must not trust the results that its cleanup may have undone. A restart of the actor forgets both, except
-  that the failed call is no longer required.
+- An attempt that raises may be retried for that error. Its later attempts do not repeat the call whose error it was.
+  A restart of the actor forgets that, except that the failed call is no longer required.
+- A *cleanup* is a call that is made while an exception is handled. If it may have undone an earlier change, only
+  another cleanup counts as its repetition. So an attempt that ends without that exception has left it out, and fails.
 - A caller neither repeats nor misses the calls that its saved progress skips.
 - Beyond `calls_max`, the oldest entries are *lost*. Their last holder remembers that, and its rivals' calls of those
   methods are refused. Large outcomes have a budget of their own, and so have reads.
 
 Rejected: freeing entries when progress is saved (a reconstruction, or the retry of a parent, starts without that
-progress); matching by position (threads and coroutines make their calls in another order each time).
+progress); matching by position (threads and coroutines make their calls in another order each time); running all calls
+again after an exception (a cleanup that undoes nothing would then let a payment be made twice).
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
-from ftray.features.durable.log.journal_holders import NONE, OPENING_CALLS, UNOBSERVABLE, Holder, Pool
+from ftray.features.durable.log.journal_holders import OPENING_CALLS, UNOBSERVABLE, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
 
@@ -139,7 +141,7 @@ class Journal:
 
         The first call has got the result of an attempt that has raised, such as `hold`. The second is of a method that
         no such attempt has called, such as `sell`. The third, such as `release`, had run before it."""
-        raised = [x for own in holder.matched[-1:] for x in self._rivals(own) if x.cleanup is not None]
+        raised = [x for own in holder.matched[-1:] for x in self._rivals(own) if x.has_raised]
         earlier = {key for other in raised for key in other.held}
         methods = {self.entries[key].method for key in earlier}
         found: list[str] = []
@@ -147,7 +149,7 @@ class Journal:
             entry = self.entries[key]
             is_new = entry.holder == holder.key and entry.method not in methods
             repeats = entry.is_required and key in earlier
-            fits = repeats and entry.reply != NONE, is_new, repeats and entry.method not in found
+            fits = repeats, is_new, repeats and entry.method not in found
             if fits[len(found)]:
                 found.append(entry.method)
             if len(found) == len(fits):
@@ -169,11 +171,10 @@ class Journal:
                 return False
         return True
 
-    def on_raised(self, holder: Holder, errors: Container[str], cleanup: bytes) -> None:
-        """A caller ends with an exception. `errors` names the classes of the calls' errors that have led to it, and
-        `cleanup` is the id of the first call that it has made while handling it."""
+    def on_raised(self, holder: Holder, errors: Container[str]) -> None:
+        """A caller ends with an exception. `errors` names the classes of the calls' errors that have led to it."""
         for own in holder.matched[-1:]:
-            holder.cleanup = cleanup
+            holder.has_raised = True
             failed = [
                 (entry.number, key, caller)
                 for caller in self._attempts[own.id][own.run]
@@ -185,20 +186,13 @@ class Journal:
                 caller.escaped[key] = own.id
                 self._table.set(key, replace(self.entries[key], is_required=False))
 
-    def undone_by(self, holder: Holder, key: bytes) -> str:
-        """For an entry that a caller repeats: the method with which an earlier attempt has cleaned up after it, if any.
-        Its result may then be false, like that of a lock that was released."""
-        entry = self.entries[key]
-        for other, call_id in self._holders_of(key, entry) if entry.is_required and entry.reply != NONE else ():
-            own = other.matched[-1]
-            if other.cleanup and own.id in holder.runs and not own.accepts_differences:
-                run, first = position_of_call(other.cleanup)
-                for later, later_id in reversed(other.held.items()) if position_of_call(call_id) < (run, first) else ():
-                    if (run, 0) <= (position := position_of_call(later_id)) < (run, first):
-                        break  # Scanning the earlier calls for each repetition would take quadratic time.
-                    if position >= (run, first) and self.entries[later].is_required:
-                        return self.entries[later].method
-        return ""
+    def _may_have_undone(self, holder: Holder, key: bytes) -> bool:
+        """Whether an entry is a cleanup that has followed a change of its attempt, or has reached other actors."""
+        if not (entry := self.entries[key]).is_cleanup or entry.is_read:
+            return False
+        others = [other for other, _ in self._holders_of(key, entry)]
+        pools = (pool for _, pool in self._pools_for(holder))
+        return entry.has_submitted or any(pool.has_change_before(entry, other) for pool in pools for other in others)
 
     def _pools_for(self, holder: Holder) -> Iterator[tuple[Level, Pool]]:
         for level in reversed(holder.matched):
@@ -218,12 +212,12 @@ class Journal:
                 if run != own_run and (pool := self._pools.get((level_id, run))) is not None:
                     yield pool
 
-    def unmatched(self, holder: Holder, with_subtasks: bool, unanswered: Iterable[bytes]) -> list[JournalEntry]:
-        """The entries that a caller which ends should have repeated. `unanswered` has the digests of its calls that may
+    def unmatched(self, holder: Holder, with_subtasks: bool, unanswered: list[bytes]) -> list[JournalEntry]:
+        """The entries that a caller which ends should have repeated. `unanswered` has the marks of its calls that may
         yet do so.
 
         Below a repeated ancestor, a sibling may still come. So there only the entries of its own predecessor count, and
-        only if the caller has called their method with other arguments."""
+        only if the caller has called their method with other arguments, or if they may have undone a change."""
         if not holder.matched:
             return []
         own = holder.matched[-1]
@@ -236,16 +230,19 @@ class Journal:
                     keys.update(dict.fromkeys(other.held))
         changes = (self.entries[key] for key in holder.held if key not in self._reads)
         called = {entry.method for entry in changes if entry.holder == holder.key}
-        for level, pool in self._pools_for(holder) if called else ():
+        for level, pool in self._pools_for(holder):
             for twin in pool.twins.get(holder.traits[0], ()):
                 if not any(x.accepts_differences for x in twin.below(level.id)):
-                    keys.update(dict.fromkeys(key for key in twin.held if self.entries[key].method in called))
-        coming = Counter(unanswered)
+                    for key in twin.held:
+                        if self.entries[key].method in called or self._may_have_undone(holder, key):
+                            keys[key] = None
+        coming = Counter(mark[:DIGEST_BYTES] for mark in unanswered)
+        cleanups = {mark[:DIGEST_BYTES] for mark in unanswered if mark[-1]}
         left = []
         for key in keys:
             if (entry := self.entries[key]).is_required and self._may_repeat(holder, key):
                 coming[digest := entry.digest[:DIGEST_BYTES]] -= 1
-                if coming[digest] < 0:
+                if coming[digest] < 0 or (digest not in cleanups and self._may_have_undone(holder, key)):
                     left.append(entry)
         return left
 
@@ -302,15 +299,20 @@ class Journal:
             del holder.held[earlier]
             self._remove([earlier])
 
-    def repeat(self, holder: Holder, key: bytes, call_id: bytes) -> None:
+    def repeat(self, holder: Holder, key: bytes, call_id: bytes, is_cleanup: bool = False) -> None:
         """Stores that a call has got the outcome that `find` has given it."""
         self._claimed.pop(key, None)
-        if (entry := self.entries.get(key)) is not None:
-            self._store(holder)
-            holder.held[key] = call_id
-            self._table.set(key, replace(entry, repetitions=(*entry.repetitions, (holder.key, call_id))))
-            for pool in self._pools_with(holder):
-                pool.add(key, entry, holder)
+        if (entry := self.entries.get(key)) is None:
+            return
+        if not is_cleanup and self._may_have_undone(holder, key):
+            self._table.set(key, replace(entry, is_required=True))
+            return
+        self._store(holder)
+        holder.held[key] = call_id
+        repetitions = *entry.repetitions, (holder.key, call_id)
+        self._table.set(key, replace(entry, repetitions=repetitions, is_cleanup=entry.is_cleanup and is_cleanup))
+        for pool in self._pools_with(holder):
+            pool.add(key, entry, holder)
 
     def _store(self, holder: Holder) -> None:
         if holder.key not in self._stored.items:

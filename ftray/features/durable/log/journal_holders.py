@@ -24,7 +24,7 @@ class Holder:
     """A caller, as the journal knows it."""
 
     __slots__ = (
-        "caller", "cleanup", "escaped", "finished", "held", "key", "latest", "levels", "lost", "matched", "polls",
+        "caller", "escaped", "finished", "has_raised", "held", "key", "latest", "levels", "lost", "matched", "polls",
         "runs", "skips", "traits", "was_rerun",
     )  # fmt: skip
 
@@ -51,8 +51,7 @@ class Holder:
         self.was_rerun = False
         self.escaped: dict[bytes, bytes] = {}
         """By the key of each entry whose error has ended an attempt: the id of that attempt's level."""
-        self.cleanup: bytes | None = None
-        """If it has raised: the id of the first call that it has made while that exception was on its way, or empty."""
+        self.has_raised = False
         self.latest = 0
         """The number of the latest change that it has repeated."""
         self.polls: dict[bytes, bytes] = {}
@@ -82,6 +81,8 @@ class Pool:
         self._level_id = level_id
         self._latest: dict[bytes, int] = {}
         """By run: the number of its latest change."""
+        self._first: dict[bytes, int] = {}
+        """By run: the number of its first change that is no cleanup."""
         self._by_digest: dict[bytes, list[tuple[bytes, Holder]]] = {}
         self._by_trait: dict[bytes, dict[Trait, list[bytes]]] = {}
         """The same for the digests that were searched for, with the oldest entry last."""
@@ -106,8 +107,11 @@ class Pool:
 
     def add(self, key: bytes, entry: JournalEntry, holder: Holder) -> None:
         self._by_digest.setdefault(entry.digest, []).append((key, holder))
-        if not entry.is_read and entry.number > self._latest.get(run := holder.runs[self._level_id], 0):
-            self._latest[run] = entry.number
+        run = holder.runs[self._level_id]
+        if not entry.is_read:
+            self._latest[run] = max(entry.number, self._latest.get(run, 0))
+            if not entry.is_cleanup:
+                self._first[run] = min(entry.number, self._first.get(run, entry.number))
         for trait in _traits(entry, holder) if entry.digest in self._by_trait else ():
             self._by_trait[entry.digest].setdefault(trait, []).insert(0, key)
 
@@ -125,6 +129,9 @@ class Pool:
 
     def has_change_after(self, entry: JournalEntry, holder: Holder) -> bool:
         return self._latest.get(holder.runs.get(self._level_id, b""), 0) > entry.number
+
+    def has_change_before(self, entry: JournalEntry, holder: Holder) -> bool:
+        return self._first.get(holder.runs.get(self._level_id, b""), entry.number) < entry.number
 
     def may_have_lost(self, holder: Holder, level: Level, method: str) -> bool:
         for other in self.with_losses:

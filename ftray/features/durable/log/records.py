@@ -87,6 +87,10 @@ class JournalEntry(msgspec.Struct, array_like=True, gc=False):
     """The call is known to have changed nothing."""
     number: int = 0
     """The order in which the calls have run."""
+    is_cleanup: bool = False
+    """Each call that holds it was made while an exception was handled."""
+    has_submitted: bool = False
+    """For a cleanup: whether its method has made calls or tasks."""
 
 
 class JournalCaller(msgspec.Struct, array_like=True, gc=False):
