@@ -301,6 +301,15 @@ def test_a_client_needs_nothing_of_linux(cluster: Cluster, tunnel: Tunnel, tmp_p
 
 
 @pytest.mark.heavy
+@pytest.mark.parametrize(("arguments", "count"), [(["--size", "a b"], 3), (["x"] * 100_000, 1)], ids=["usual", "long"])
+def test_workers_get_the_command_line_of_a_client(cluster: Cluster, monkeypatch, arguments, count) -> None:
+    argv = ["job.py", *arguments]
+    monkeypatch.setattr(sys, "argv", argv)
+    with client_of(cluster):
+        assert ftray.get(remote(lambda: sys.argv)()) == argv[:count]
+
+
+@pytest.mark.heavy
 def test_rays_scheme_works_under_the_alias(cluster: Cluster, tunnel: Tunnel, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.base.config import config_from
 from ftray.base.importing import load
-from ftray.base.wire.text import shown
-from ftray.operations.client.transport.admission import Program
+from ftray.operations.client.transport.admission import REQUEST_BYTES_MAX, Program
 from ftray.operations.client.transport.dialling import Dialler
 
 if TYPE_CHECKING:
     from ftray.operations.client.program.core import ClientCore
 
 GRACE = "client_grace_ms"
+ARGV_BYTES_MAX = REQUEST_BYTES_MAX // 2
 
 
 def connect(
@@ -34,8 +34,10 @@ def connect(
     has_own_grace = GRACE in system_config or f"FTRAY_{GRACE.upper()}" in os.environ
     grace_ms = config_from(os.environ, system_config).client_grace_ms if has_own_grace else None
     paths = load("ftray.owner.shell.rpc.import_paths")
-    command = shown(" ".join(sys.argv))[:500]
-    program = Program(command, namespace, log_to_driver, paths.first(), paths.current_folder(), grace_ms)
+    argv = tuple(os.fsencode(str(each)) for each in sys.argv)
+    if sum(len(each) + 3 for each in argv) > ARGV_BYTES_MAX:  # MessagePack adds up to three bytes to each.
+        argv = argv[:1]
+    program = Program(argv, namespace, log_to_driver, paths.first(), paths.current_folder(), grace_ms)
     sock = dialler.open(program, meanwhile=lambda: load("ftray.operations.client.program.core"))
     core = load("ftray.operations.client.program.core").ClientCore(dialler, log_to_driver)
     return core, {**core.connect(sock, runtime_env), "client_address": address}

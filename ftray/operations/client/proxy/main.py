@@ -63,7 +63,7 @@ def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     from ftray.owner.shell.rpc import import_paths
 
     program = start.program
-    sys.argv = [program.command]
+    sys.argv = list(map(os.fsdecode, program.argv))
     os.environ.pop("FTRAY_JOB", None)
     import_paths.stand_for(program.import_paths)
     with contextlib.suppress(OSError, ValueError):  # Few clients share their files with the cluster.

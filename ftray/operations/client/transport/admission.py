@@ -44,7 +44,7 @@ class Admission(Struct, frozen=True):
 class Program(Struct, frozen=True):
     """What a proxy needs to join the cluster in a client's place."""
 
-    command: str = ""
+    argv: tuple[bytes, ...] = ()
     namespace: str = ""
     log_to_driver: bool = True
     import_paths: tuple[str, ...] = ()
