@@ -674,7 +674,8 @@ class ObjectReconstructionFailedLineageEvictedError(ObjectReconstructionFailedEr
 
 class AttemptsDifferError(ObjectReconstructionFailedError):
     """The values of two attempts would be combined. Make the task deterministic, for example with a seed as an
-    argument; keep its results with `copies=2`; or set `accept_differences=True` if any of its values will do.
+    argument, and let a generator yield in a fixed order. Or keep a task's results with `copies=2`. Or set
+    `accept_differences=True` if any of its values will do, although a generator's items may then be doubled or lost.
     One `get` of all final results in the process that submitted them also helps, because ftray can replace unread ones.
 
     `function_name` names the task's function or method.

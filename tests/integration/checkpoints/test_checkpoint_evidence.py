@@ -543,6 +543,32 @@ def test_a_version_replaces_the_evidence_about_code(project):
     assert "3 ran because checkpoint_version changed" in run.log
 
 
+def test_workers_have_the_decimal_context_and_the_locale_and_these_count(project):
+    job = """
+        import decimal, locale, sys
+        decimal.getcontext().rounding = sys.argv[1]
+        locale.setlocale(locale.LC_COLLATE, sys.argv[2])
+        def facts():
+            return [str(round(decimal.Decimal("2.665"), 2)), locale.setlocale(locale.LC_COLLATE)]
+        @ftray.remote(max_concurrency=2)
+        class Threads:
+            def facts(self): return stamped(facts())
+        @ftray.remote(checkpoint=True)
+        def task(): return stamped(facts())
+        start()
+        show(task=task.remote(), actor=Threads.remote().facts.remote())
+    """
+    project.write({"job.py": job})
+    for rounding, name, cents, ran in [
+        ("ROUND_HALF_EVEN", "C", "2.66", {"task", "actor"}),
+        ("ROUND_HALF_UP", "C", "2.67", {"task", "actor"}),
+        ("ROUND_HALF_UP", "C", "2.67", {"actor"}),
+        ("ROUND_HALF_UP", "C.utf8", "2.67", {"task", "actor"}),
+    ]:
+        run = project.run(rounding, name)
+        assert (run.values, run.ran) == ({"task": [cents, name], "actor": [cents, name]}, ran)
+
+
 def test_tasks_see_the_command_line_and_it_counts_for_those_that_read_it(project):
     job = """
         import sys, tools

@@ -78,6 +78,14 @@ def test_tasks_see_the_programs_settings_and_other_tasks_do_not():
     assert ftray.get([ftray.remote(read).remote() for _ in range(4)]) == [default] * 4
 
 
+def test_tasks_see_the_programs_options_of_xarray():
+    xr = pytest.importorskip("xarray")
+    total = dask.delayed(lambda: (xr.DataArray([1], {"x": [0]}) + xr.DataArray([1], {"x": [1]})).size)
+    with xr.set_options(arithmetic_join="outer"):
+        assert total().compute() == total().compute(scheduler="sync") == 2
+    assert total().compute() == 0
+
+
 def test_a_nested_compute_gives_values():
     def inner(count):
         return int(da.ones(count, chunks=2).sum().compute())

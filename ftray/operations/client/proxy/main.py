@@ -12,12 +12,11 @@ import gc
 import os
 import signal
 import socket
-import sys
 
 import msgspec
 
 from ftray.api.lifecycle import REGISTER_TIMEOUT_S
-from ftray.base import system
+from ftray.base import program_state, system
 from ftray.base.importing import load
 from ftray.base.wire.keyring import Keyring
 from ftray.base.wire.paths import received
@@ -63,7 +62,7 @@ def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     from ftray.owner.shell.rpc import import_paths
 
     program = start.program
-    sys.argv = list(map(os.fsdecode, program.argv))
+    program_state.apply(program.state)
     os.environ.pop("FTRAY_JOB", None)
     import_paths.stand_for(program.import_paths)
     with contextlib.suppress(OSError, ValueError):  # Few clients share their files with the cluster.

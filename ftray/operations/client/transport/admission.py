@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 from ftray.base.config import Config
+from ftray.base.wire.values import ProgramState
 
 QUERY: Final = "client"
 WEBSOCKET_PATH: Final = "/api/client"
@@ -44,7 +45,7 @@ class Admission(Struct, frozen=True):
 class Program(Struct, frozen=True):
     """What a proxy needs to join the cluster in a client's place."""
 
-    argv: tuple[bytes, ...] = ()
+    state: ProgramState = ProgramState()
     namespace: str = ""
     log_to_driver: bool = True
     import_paths: tuple[str, ...] = ()
