@@ -146,6 +146,23 @@ def test_a_retry_for_the_error_of_a_call_makes_that_call_again(cluster, where):
 
 
 @simulated()
+def test_a_retry_makes_each_call_again_whose_error_is_in_its_group(cluster):
+    def work():
+        errors = []
+        for below in 3, 4:
+            try:
+                get(till.fail.remote(below))
+            except KeyError as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("the calls", errors)
+        return attempt()
+
+    till = Till.remote()
+    assert get(in_a_task(work, retry_exceptions=True)) == 1
+
+
+@simulated()
 def test_the_call_whose_error_was_retried_is_not_missed_after_a_restart_of_the_actor(cluster):
     def work():
         count = get(till.fail.remote(below=2))
@@ -191,6 +208,24 @@ def test_a_retry_does_not_trust_a_call_that_the_cleanup_has_undone(cluster, tmp_
     _desk = Till.options(name="desk").remote()
     with pytest.raises(RepeatedCallError, match="Till.(clear|run) from an `except` or `finally`"):
         retried(work, where)
+
+
+@pytest.mark.parametrize("where", ["task", "block"])
+@simulated()
+def test_a_retry_does_not_act_on_a_result_that_was_undone(cluster, tmp_path, where):
+    def work():
+        get(till.open.remote())
+        try:
+            fail_once(tmp_path / "failed")
+            get(till.add.remote("loan"))
+        except KeyError:
+            clear(till)
+            raise
+
+    till = Till.remote()
+    with pytest.raises(RepeatedCallError, match="Till.open has had its effect .* called Till.clear"):
+        retried(work, where)
+    assert get(till.read.remote()) == []
 
 
 @pytest.mark.parametrize("is_answered", [True, False])

@@ -40,7 +40,7 @@ def test_a_purchase_is_made_once(kind, callers):
 
 def trust_undone_calls():
     skip(Journal, "_may_have_undone", False)
-    skip(Journal, "overtaken", [])
+    skip(Journal, "on_raised")
 
 
 @pytest.mark.parametrize(

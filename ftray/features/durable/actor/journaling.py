@@ -21,6 +21,7 @@ from ftray.exceptions import RepeatedCallError
 from ftray.features.durable.actor.kept_replies import KeptReplies, RefLoader
 from ftray.features.durable.actor.outcomes import Call
 from ftray.features.durable.actor.references import LogReferences, Refs
+from ftray.features.durable.caller.attempt_ends import UNDOING_REMEDY
 from ftray.features.durable.caller.call_digests import digest_of_call
 from ftray.features.durable.caller.journal_queries import HasChanged, Raised, Unmatched
 from ftray.features.durable.log.journal import Journal
@@ -101,6 +102,7 @@ class Journaling:
             has_arguments = bool(message.args_bytes or message.deps)
             call.repeats = call.repeats or journal.find(holder, message.method, call.digest, has_arguments) or b""
             is_lost = not call.repeats and journal.may_be_lost(holder, message.method)
+            cleanup = call.repeats in journal.entries and journal.undone_by(holder, call.repeats)
         if is_lost:
             call.digest = b""
             call.reply = self._refusal(
@@ -108,6 +110,13 @@ class Journaling:
                 "was refused, because it may repeat one of an earlier attempt that has had its effect. The actor no "
                 f"longer knows: it remembers {journal.calls_max:,} calls of work that may run again. {REMEDIES}, or "
                 "raise the setting journal_calls_max",
+            )
+        elif cleanup:
+            call.reply = self._refusal(
+                message.method,
+                f"has had its effect in an earlier attempt, which then called {self._class_name}.{cleanup} from an "
+                f"`except` or `finally`. That may have undone it. {UNDOING_REMEDY}. If {cleanup} undoes nothing, "
+                "declare only that method so",
             )
         elif call.repeats:
             entry = journal.entries.get(call.repeats)
@@ -199,7 +208,7 @@ class Journaling:
         reply(b"" if query.key in self._unchanged else b"yes")
 
     def on_raised(self, peer: PeerHello, query: Raised, reply: Callable[[bytes], None]) -> None:
-        self.journal.on_raised(self.journal.holder(query.caller), query.errors)
+        self.journal.on_raised(self.journal.holder(query.caller), query.errors, query.has_cleaned_up)
         self.on_added()
         reply(b"")
 

@@ -25,13 +25,17 @@ REMEDIES = (
     "idempotency_key, or declare the method with @ftray.method(idempotent=True) if a repetition is harmless. For a "
     "task or a call, accept_differences=True allows the difference"
 )
+UNDOING_REMEDY = (
+    "If one call undoes another, as a refund or the release of a lock does, both must run in each attempt. Make their "
+    "repetition harmless, for example by storing a charge under its order's id. Then declare both methods with "
+    "@ftray.method(idempotent=True), and give them no key"
+)
 
 
 def strayed(name: str, calls: str) -> RepeatedCallError:
     return RepeatedCallError(
         f"{name} has run again, and has not repeated {calls}, which an earlier attempt has made. That has had its "
-        f"effect, beside any different call of this attempt. {REMEDIES}. If one call undoes another, as a refund or "
-        "the release of a lock does, declare both methods as idempotent and give them no key"
+        f"effect, beside any different call of this attempt. {REMEDIES}. {UNDOING_REMEDY}"
     )
 
 
@@ -70,10 +74,10 @@ def describe_error(attempt: Attempt, error: BaseException) -> Raised | None:
     for link in links:
         if link is not None and id(link) not in chain:
             chain[id(link)] = link
-            links += link.__cause__, link.__context__
+            links += link.__cause__, link.__context__, *(link.exceptions if isinstance(link, ExceptionGroup) else ())
     errors = [class_names(x.cause)[0] for x in chain.values() if isinstance(x, TaskError) and x.cause is not None]
     if errors or attempt.caller:
-        return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors)
+        return Raised(attempt.caller or encode(Caller(attempt.ancestry)), errors, attempt.handled in chain)
     return None
 
 

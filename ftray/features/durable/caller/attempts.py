@@ -7,6 +7,7 @@ Rule: an ordinary actor's calls run below its creator, not below their caller, b
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from typing import TYPE_CHECKING
 
@@ -26,8 +27,8 @@ class Attempt:
     """One attempt of a task, an actor call or a job, or one block of a queue."""
 
     __slots__ = (
-        "ancestry", "callees", "caller", "calls", "context", "creator", "is_below_repeated", "is_cleanup", "is_own",
-        "item_id", "starts", "taken_from",
+        "ancestry", "callees", "caller", "calls", "context", "creator", "handled", "is_below_repeated", "is_cleanup",
+        "is_own", "item_id", "starts", "taken_from",
     )  # fmt: skip
 
     def __init__(self, ancestry: bytes, context: TaskContext, is_own: bool = True) -> None:
@@ -50,11 +51,14 @@ class Attempt:
         """The durable actors that it has called, or whose handles it has had."""
         self.calls: deque[TaskRecord] = deque()
         """The attempt's calls, from the oldest that is unfinished."""
+        self.handled = 0
+        """The id of the exception that was being handled at its latest call, or of None."""
         self.starts: dict[object, tuple[int, tuple[Skip, ...]]] = {}
         """By saved value: the number at which it was first loaded, and what it skipped then."""
 
     def add(self, call: TaskRecord) -> None:
         self.callees[call.actor.actor_id] = None
+        self.handled = id(sys.exception())
         calls = self.calls
         calls.append(call)
         while calls[0] is not call and calls[0].state is ENDED:

@@ -47,6 +47,7 @@ class Raised(PeerQuery):
     what = "raised"
     caller: bytes
     errors: list[str]
+    has_cleaned_up: bool
 
 
 class HasChanged(PeerQuery):

@@ -31,8 +31,8 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Container, Iterable, Iterator
 from functools import partial
-from itertools import filterfalse, islice
-from operator import itemgetter
+from itertools import filterfalse, islice, takewhile
+from operator import attrgetter, itemgetter
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest
@@ -171,20 +171,34 @@ class Journal:
                 return False
         return True
 
-    def on_raised(self, holder: Holder, errors: Container[str]) -> None:
-        """A caller ends with an exception. `errors` names the classes of the calls' errors that have led to it."""
+    def on_raised(self, holder: Holder, errors: list[str], has_cleaned_up: bool) -> None:
+        """A caller ends with an exception. `errors` has the class of each error of a call that has led to it, and
+        `has_cleaned_up` says that it was handling it at its last call."""
         for own in holder.matched[-1:]:
             holder.has_raised = True
+            last = takewhile(attrgetter("is_cleanup"), map(self.entries.__getitem__, reversed(holder.held)))
+            holder.cleanup = next((entry.method for entry in last if has_cleaned_up and entry.is_required), "")
             failed = [
-                (entry.number, key, caller)
+                (entry.number, key, caller, reply.mro[0])
                 for caller in self._attempts[own.id][own.run]
                 for key in caller.held
-                if type(reply := (entry := self.entries[key]).reply) is Reply and reply.mro and reply.mro[0] in errors
+                if type(reply := (entry := self.entries[key]).reply) is Reply and reply.mro
             ]
-            if failed:
-                _, key, caller = max(failed, key=itemgetter(0))
-                caller.escaped[key] = own.id
-                self._table.set(key, replace(self.entries[key], is_required=False))
+            left = Counter(errors)
+            for _, key, caller, error in sorted(failed, key=itemgetter(0), reverse=True):
+                left[error] -= 1
+                if left[error] >= 0:
+                    caller.escaped[key] = own.id
+                    self._table.set(key, replace(self.entries[key], is_required=False))
+
+    def undone_by(self, holder: Holder, key: bytes) -> str:
+        """For a change that a retry repeats: the cleanup with which the failed attempt has ended, if any. The retry
+        could then only fail at its end, so it should not first act on that result."""
+        entry = self.entries[key]
+        for other, _ in self._holders_of(key, entry) if entry.is_required and not entry.is_cleanup else ():
+            if other.cleanup and (own := other.matched[-1]).id in holder.runs and not own.accepts_differences:
+                return other.cleanup
+        return ""
 
     def _may_have_undone(self, holder: Holder, key: bytes) -> bool:
         """Whether an entry is a cleanup that has followed a change of its attempt, or has reached other actors."""

@@ -24,8 +24,8 @@ class Holder:
     """A caller, as the journal knows it."""
 
     __slots__ = (
-        "caller", "escaped", "finished", "has_raised", "held", "key", "latest", "levels", "lost", "matched", "polls",
-        "runs", "skips", "traits", "was_rerun",
+        "caller", "cleanup", "escaped", "finished", "has_raised", "held", "key", "latest", "levels", "lost", "matched",
+        "polls", "runs", "skips", "traits", "was_rerun",
     )  # fmt: skip
 
     def __init__(self, key: bytes, caller: bytes, ignored: Container[Kind]) -> None:
@@ -52,6 +52,8 @@ class Holder:
         self.escaped: dict[bytes, bytes] = {}
         """By the key of each entry whose error has ended an attempt: the id of that attempt's level."""
         self.has_raised = False
+        self.cleanup = ""
+        """The method of the last change that it has made while handling the exception that has ended it."""
         self.latest = 0
         """The number of the latest change that it has repeated."""
         self.polls: dict[bytes, bytes] = {}
