@@ -12,7 +12,7 @@ from typing import Any
 from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
 from ftray.base import system
-from ftray.base.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
+from ftray.base.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id, task_group_id
 from ftray.base.serialization.codec import serialize
 from ftray.base.wire.placement import LabelRule
 from ftray.driver.init_types import warn_ignored
@@ -27,6 +27,7 @@ from ftray.exceptions import (
     also,
 )
 from ftray.features.core import Core
+from ftray.features.task_groups import TaskGroups
 from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
@@ -170,6 +171,14 @@ def placement_group(
     worker = core.worker_state
     if not detached and worker is not None and worker.actor_id:
         group_id = actor_group_id(group_id, worker.actor_id, worker.incarnation)
+    elif not (detached or name) and core.execution is not None and core.execution.state.running is not None:
+        group_id = task_group_id(group_id)
+        core.execution.state.announces_returns = True
+        with core.runtime.lock:
+            if core.task_groups is None:
+                core.task_groups = TaskGroups(core)
+                core.runtime.features.attach(core.task_groups)
+            core.task_groups.created[group_id] = None
     command = CreateLateGroup(
         group_id,
         core.runtime.job_id,
@@ -201,6 +210,8 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
         core = running_core()
         command = RemoveGroup(placement_group.binary(), "removed by request")
         ask_gcs(core, "the removal of the group", core.gcs.command, command)
+        if core.task_groups is not None:
+            core.task_groups.created.pop(placement_group.binary(), None)
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:

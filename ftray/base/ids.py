@@ -226,8 +226,16 @@ def actor_group_id(drawn: bytes, actor_id: bytes, incarnation: int) -> bytes:
     return drawn[:6] + creator_tag(actor_id) + incarnation.to_bytes(4, "little")
 
 
+TASK_TAG = b"a task"
+
+
+def task_group_id(drawn: bytes) -> bytes:
+    """The id of a placement group that ends with its worker, unless the task that creates it has ended before."""
+    return drawn[:6] + TASK_TAG + drawn[12:]
+
+
 def creator_of_group(group_id: bytes) -> tuple[bytes, int]:
-    """The tag and incarnation in an `actor_group_id`. For any other group the tag is random, and matches no actor."""
+    """The tag and incarnation in an `actor_group_id`. The tag of any other group matches no actor."""
     return group_id[6:12], int.from_bytes(group_id[12:], "little")
 
 

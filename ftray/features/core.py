@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from ftray.base.wire.messages import TasksLeft
     from ftray.features.durable.caller.recorder import CallRecorder
     from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
+    from ftray.features.task_groups import TaskGroups
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.wiring import Execution
 
@@ -67,6 +68,7 @@ class Core(Owner):
         self.callers: Callers | None = None
         """None in a driver."""
         self.checkpoints: CheckpointHooks | None = None
+        self.task_groups: TaskGroups | None = None
         self.on_actor_call: Callable[..., Callable[[Any], None] | None] | None = None
         """The hook for actor calls that may write. It is set once a checkpointed task or its subtask has run here."""
         self.shows_progress = False

@@ -147,6 +147,13 @@ SHARED_IMPORTS = _declare(
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )
+KEPT_GROUPS = _declare(
+    "ftray.kept-groups.1",
+    key="id of a placement group that has outlived the task that created it",
+    value="empty",
+    lifetime=Lifetime.JOB,
+    restore=Restore.NEVER,
+)
 PACKAGES = _declare(
     "runtime-env-packages",
     key="digest of a package, or that digest and the number of a chunk",

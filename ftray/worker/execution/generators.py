@@ -260,8 +260,8 @@ class GeneratorRunner:
 
     def _check_repetition(self, run: GeneratorRun) -> None:
         """A generator without a reader has ended early, and has left out its later calls for that reason."""
-        if (run.message.attempt or self._state.has_repeated_work) and not (run.window.closed or run.link.closed):
-            self._runtime.features.before_repetition_returns(run.message)
+        if (run.message.attempt or self._state.announces_returns) and not (run.window.closed or run.link.closed):
+            self._runtime.features.before_call_returns(run.message)
 
     def _begin(self, link: Link, message: Push) -> GeneratorRun:
         config = self._runtime.config

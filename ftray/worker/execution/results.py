@@ -106,10 +106,10 @@ class ResultWriter:
         if count < 0 or (count > 1 and type(result) is not tuple and yields_returns(message, result)):
             self._generators.run(link, message, result, started, held)
             return
-        if message.attempt or state.has_repeated_work:
+        if message.attempt or state.announces_returns:
             if count == 1 and type(result) is GeneratorType:
                 result = only_value(result)
-            runtime.features.before_repetition_returns(message)
+            runtime.features.before_call_returns(message)
             if result is not None and type(message) is PushTask and message.lacks_items:
                 raise WorkerCrashedError(LACKS_ITEMS)
         if state.last_task:

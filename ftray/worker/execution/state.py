@@ -89,8 +89,8 @@ class WorkerState:
         self.running: PushTask | None = None
         self.context: TaskContext | None = None
         """That of the latest task, or of the latest call of an actor that runs one at a time."""
-        self.has_repeated_work = False
-        """Whether even a first attempt needs `before_repetition_returns`."""
+        self.announces_returns = False
+        """Whether even a first attempt needs `before_call_returns`."""
         self.link: Link | None = None
         """The channel from the owner of the running task, or of the last one."""
         self.started: dict[bytes, float] = {}

@@ -152,7 +152,7 @@ class Repetitions(Feature):
         attempt.is_cleanup = any(level.is_cleanup for level in levels)
         attempt.is_below_repeated = any(level.is_repeated for level in levels)
         if attempt.is_below_repeated and (worker := self._worker()) is not None:
-            worker.has_repeated_work = True
+            worker.announces_returns = True
         return True
 
     def on_durable_handle(self, actor_id: bytes) -> None:
@@ -169,7 +169,7 @@ class Repetitions(Feature):
         if earlier is not None:
             self.attempt_in(context).callees = earlier.callees
         if (worker := self._worker()) is not None and series.is_resumed:
-            worker.has_repeated_work = True
+            worker.announces_returns = True
 
     # --- saved progress -----------------------------------------------------------------------------------------------
 
@@ -280,7 +280,7 @@ class Repetitions(Feature):
 
     # --- the end of an attempt ----------------------------------------------------------------------------------------
 
-    def before_repetition_returns(self, message: Push) -> None:
+    def before_call_returns(self, message: Push) -> None:
         context = current_task.get()
         if context is not None and context.call is not None and not message.accepts_differences:
             if context.attempt or context.checkpoint or context.repetition is not None:

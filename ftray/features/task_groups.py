@@ -1,0 +1,37 @@
+"""Tells the GCS which placement groups outlive the task that has created them.
+
+Role: shell, in workers. The leader removes a task's other groups when its worker dies
+(`gcs/state/abandoned_groups.py`). A task that removes its groups itself therefore costs no further command.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ftray.gcs.state.commands import JobKvPut
+from ftray.gcs.state.namespaces import KEPT_GROUPS
+from ftray.owner.features import Feature
+from ftray.owner.shell.gcs_queries import ask_gcs
+
+if TYPE_CHECKING:
+    from ftray.owner.features import Push
+    from ftray.owner.shell.owner import Owner
+
+
+class TaskGroups(Feature):
+    def __init__(self, owner: Owner) -> None:
+        self._owner = owner
+        self.created: dict[bytes, None] = {}
+        """The groups that the running task has created and not removed."""
+
+    def before_call_returns(self, message: Push) -> None:
+        self._keep()
+
+    def before_call_raises(self, error: BaseException) -> None:
+        self._keep()
+
+    def _keep(self) -> None:
+        owner = self._owner
+        while self.created:
+            command = JobKvPut(owner.runtime.job_id, KEPT_GROUPS, self.created.popitem()[0], b"")
+            ask_gcs(owner, "keeping a placement group", owner.gcs.command, command)
