@@ -161,7 +161,7 @@ def two_jobs(run: Run) -> None:
         for job in jobs:
             print(json.dumps([begin, begin + max(0.5, 5 * run.scale)]), file=job.stdin, flush=True)
         counts = [int(job.stdout.readline()) for job in jobs]
-    run.figures["larger_share"] = max(counts) / sum(counts)
+    run.figures["larger_share"] = max(counts) / max(1, sum(counts))
 
 
 def busy_job() -> None:

@@ -28,6 +28,7 @@ import weakref
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -46,7 +47,7 @@ from ftray.base.serialization.reductions import SCALARS
 from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.base.wire.threads import start_thread
 from ftray.driver.packaging import portable
-from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
+from ftray.exceptions import FtrayError, TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.features.core import Core, core_or_none
 from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.call_sites import call_site
@@ -347,8 +348,9 @@ class Engine(CallEngine[Call]):
 
     def run(self) -> None:
         self.serve()
-        if self.variable and self.own_class is not None and (workers := self.own_class[1].workers):
-            end_workers(self.core, workers)
+        if self.variable and self.own_class is not None:
+            with suppress(FtrayError):  # A client's session may have ended, together with its workers.
+                self.core.on_cluster(end_workers, self.core, self.variable)
         self.leave_class_if_idle()
         if self.variable and self.is_idle():
             _spare_variables[self.core].append(self.variable)

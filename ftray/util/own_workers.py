@@ -49,9 +49,17 @@ def reserve_worker() -> None:
             core.peers.serve(EndWorker, lambda *_: execution.receiver.post(ExitWorker("its executor has ended")))
 
 
-def end_workers(core: Core, workers: dict[bytes, str]) -> None:
-    """Returns when the workers with these ids and endpoints have exited, or the session has ended. Removes the dead
-    ones. Any other has run no call, and may serve the next executor."""
+def end_workers(core: Core, variable: str) -> None:
+    """Returns when the workers with this value of `EXECUTOR_VARIABLE` have exited, or the session has ended. One that
+    stays has run no call, and may serve the next executor. For a client, this runs in its proxy."""
+    with core.runtime.lock:
+        classes = core.submitter.dispatcher.classes.values()
+        leased = [each.workers for each in classes if each.workers and variable in each.environment]
+    for workers in leased:
+        _end(core, workers)
+
+
+def _end(core: Core, workers: dict[bytes, str]) -> None:
     runtime = core.runtime
     answers = []
     with runtime.lock:

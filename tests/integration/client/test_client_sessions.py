@@ -33,6 +33,7 @@ from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.rotation import Rotation
 from ftray.operations.client.transport import messages as m
 from ftray.util import prefetch, state
+from ftray.util.executor import FtrayExecutor
 from ftray.util.placement_group import placement_group, remove_placement_group
 
 MEMORY_BYTES = 128 << 20
@@ -307,6 +308,15 @@ def test_workers_get_the_command_line_of_a_client(cluster: Cluster, monkeypatch,
     monkeypatch.setattr(sys, "argv", argv)
     with client_of(cluster):
         assert ftray.get(remote(lambda: sys.argv)()) == argv[:count]
+
+
+@pytest.mark.heavy
+def test_the_workers_of_a_clients_executor_end_with_it(cluster: Cluster) -> None:
+    with client_of(cluster):
+        for _ in range(2):
+            with FtrayExecutor(1) as executor:
+                pid = executor.submit(os.getpid).result()
+            wait_until(lambda pid=pid: not is_running(pid))
 
 
 @pytest.mark.heavy

@@ -36,7 +36,8 @@ def test_a_retry_gets_the_resources_of_a_dead_attempt(cluster, tmp_path, in_subt
 
     @ftray.remote(num_cpus=0)
     def task():
-        return ftray.get(ftray.remote(num_cpus=0)(work).remote(system.getpid())) if in_subtask else work(system.getpid())
+        pid = system.getpid()
+        return ftray.get(ftray.remote(num_cpus=0)(work).remote(pid)) if in_subtask else work(pid)
 
     remove_placement_group(ftray.get(task.remote(), timeout=60))
 

@@ -143,6 +143,7 @@ def _describe_class(cls: ClassQueue) -> m.SchedulingClass:
         cls.group,
         cls.want_max,
         cls.workers_max,
+        cls.workers is not None,
         None if cls.siblings is None else cls.siblings.shares_leases,
     )
 

@@ -70,6 +70,8 @@ class Submissions:
             cls.where = wanted.where
             cls.want_max = wanted.want_max
             cls.workers_max = wanted.workers_max
+            if wanted.lists_workers and cls.workers is None:
+                cls.workers = {}
             if wanted.group and not cls.group:
                 cls.group = wanted.group
                 core.groups.use(cls)

@@ -49,6 +49,7 @@ class SchedulingClass(Struct, array_like=True):
     group: bytes
     want_max: int
     workers_max: int
+    lists_workers: bool
     shares_leases: bool | None
     """None for a class that has no siblings."""
 
