@@ -86,7 +86,7 @@ def list_objects(run: Run, size: int) -> None:
     refs = [ftray.put(bytes(110_000)) for _ in range(size)]
     ask(
         run,
-        "110",
+        "local reference",
         len(refs),
         lambda: state.list_objects(limit=LIMIT),
         f"memory -n {LIMIT}",

@@ -50,6 +50,8 @@ ONLY_FOR_DRIVERS = {
 
 
 def suits_a_client(test: pytest.Function) -> bool:
+    if getattr(test, "callspec", None) and test.callspec.params.get("workers") == "processes":
+        return False  # A client's pools and executors always use the cluster.
     return "session" in test.fixturenames and not any(test.originalname in x for x in ONLY_FOR_DRIVERS.values())
 
 

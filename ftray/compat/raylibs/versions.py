@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-TESTED_VERSIONS = ("2.55.1", "2.56.1", "2.57.1", "2.58.2", "2.59.0", "2.60.0", "2.61.0")
+TESTED_VERSIONS = ("2.56.1", "2.57.1", "2.58.2", "2.59.0", "2.60.0", "2.61.0")
 
 SUPPORTED = {"tune": "tune", "train": "train", "air": "train", "data": "data", "serve": "serve", "rllib": "rllib"}
 """Library -> the extra of Ray's package that installs its dependencies."""
