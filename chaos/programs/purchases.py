@@ -7,6 +7,7 @@ first ticket, and equal calls must match one by one. Each attempt also reads the
 Every caller fails once after its purchases, by its own error or by that of a call which must then run again. The driver
 is one start of a job that the simulator may restart. The result lists an order once for each sale, and -1 for each
 ticket or count too many or too few. One caller buys only under a reservation, which its failed attempt has released.
+Another holds a placement group and a CPU while it awaits the subtask that buys, so a crash must free the group.
 """
 
 from __future__ import annotations
@@ -116,6 +117,20 @@ def buy_reserved(step, shop, orders, size):
     buy(step, shop, orders, size)
 
 
+def buy_in_group(step, *args):
+    import asyncio
+
+    async def bought():
+        await ftray.remote(max_retries=-1)(buy).remote(step, *args)
+
+    group = ftray.util.placement_group([{"memory": 1}])
+    try:
+        report(step + 1)
+        asyncio.run(bought())
+    finally:
+        ftray.util.remove_placement_group(group)
+
+
 class Buyer:
     def run(self, work, *args):
         return work(*args)
@@ -131,6 +146,8 @@ def start_purchase(caller, *args):
         return ftray.put(buy(*args))
     if caller == "reserver":
         return ftray.put(buy_reserved(*args))
+    if caller == "group":
+        return ftray.remote(max_retries=-1)(buy_in_group).remote(*args)
     if caller == "method":
         buyer = ftray.remote(max_restarts=-1, max_task_retries=-1)(Buyer).remote()
         return buyer.run.options(**retries).remote(buy_and_fail, *args, caller)

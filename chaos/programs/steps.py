@@ -433,7 +433,9 @@ class Billing(_Step, frozen=True):
     """The tasks among the callers are checkpointed."""
 
 
-Buyer = Literal["driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver"]
+Buyer = Literal[
+    "driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver", "group"
+]
 
 
 class Purchase(_Step, frozen=True):

@@ -12,6 +12,7 @@ from chaos.programs.steps import Purchase
 from ftray.chaos.faults import Fault
 from ftray.features.durable.caller.repetitions import Repetitions
 from ftray.features.durable.log.journal import Journal
+from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Scenario
@@ -55,3 +56,9 @@ def trust_undone_calls():
 )
 def test_a_purchase_finds_a_mistake(plant, caller, symptom):
     assert symptom in run_scenario(scenario((caller,)), prepare=plant).message
+
+
+def test_a_purchase_finds_the_group_of_a_dead_task():
+    crash = scenario(("group",), Fault("kill_worker", "run", 2, 3.0))
+    assert run_scenario(crash).ok
+    assert "never released: bundles" in run_scenario(crash, prepare=partial(skip, AbandonedGroups, "plan", ())).message
