@@ -27,7 +27,6 @@ from ftray.exceptions import (
     also,
 )
 from ftray.features.core import Core
-from ftray.features.task_groups import TaskGroups
 from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
@@ -172,13 +171,10 @@ def placement_group(
     if not detached and worker is not None and worker.actor_id:
         group_id = actor_group_id(group_id, worker.actor_id, worker.incarnation)
     elif not (detached or name) and core.execution is not None and core.execution.state.running is not None:
+        from ftray.features.task_groups import note_creation  # No driver needs it.
+
         group_id = task_group_id(group_id)
-        core.execution.state.announces_returns = True
-        with core.runtime.lock:
-            if core.task_groups is None:
-                core.task_groups = TaskGroups(core)
-                core.runtime.features.attach(core.task_groups)
-            core.task_groups.created[group_id] = None
+        note_creation(core, core.execution.state, group_id)
     command = CreateLateGroup(
         group_id,
         core.runtime.job_id,

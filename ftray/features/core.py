@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from ftray.base.wire.messages import TasksLeft
     from ftray.features.durable.caller.recorder import CallRecorder
     from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
-    from ftray.features.task_groups import TaskGroups
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.wiring import Execution
 
@@ -68,7 +67,8 @@ class Core(Owner):
         self.callers: Callers | None = None
         """None in a driver."""
         self.checkpoints: CheckpointHooks | None = None
-        self.task_groups: TaskGroups | None = None
+        self.task_groups: Any = None
+        """A `TaskGroups`, once a task has created a placement group here."""
         self.on_actor_call: Callable[..., Callable[[Any], None] | None] | None = None
         """The hook for actor calls that may write. It is set once a checkpointed task or its subtask has run here."""
         self.shows_progress = False

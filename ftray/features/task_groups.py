@@ -14,8 +14,10 @@ from ftray.owner.features import Feature
 from ftray.owner.shell.gcs_queries import ask_gcs
 
 if TYPE_CHECKING:
+    from ftray.features.core import Core
     from ftray.owner.features import Push
     from ftray.owner.shell.owner import Owner
+    from ftray.worker.execution.state import WorkerState
 
 
 class TaskGroups(Feature):
@@ -35,3 +37,12 @@ class TaskGroups(Feature):
         while self.created:
             command = JobKvPut(owner.runtime.job_id, KEPT_GROUPS, self.created.popitem()[0], b"")
             ask_gcs(owner, "keeping a placement group", owner.gcs.command, command)
+
+
+def note_creation(core: Core, worker: WorkerState, group_id: bytes) -> None:
+    worker.announces_returns = True
+    with core.runtime.lock:
+        if core.task_groups is None:
+            core.task_groups = TaskGroups(core)
+            core.runtime.features.attach(core.task_groups)
+        core.task_groups.created[group_id] = None
