@@ -165,4 +165,5 @@ def test_no_vetted_library_looks_for_a_file_in_the_working_or_home_directory(tmp
         return {path for path in paths if not path.endswith((".py", ">"))}  # `inspect` looks for source files.
 
     assert looked_for("matplotlib") and looked_for("fsspec")
-    assert not looked_for(*(name for each in COMPUTATIONS.values() for name in each.modules if name not in UNSAFE))
+    vetted = [name for each in COMPUTATIONS.values() for name in each.modules if name not in UNSAFE]
+    assert looked_for(*vetted) <= {"odr"}  # scipy means its own subpackage, and only lists that if the path exists.
