@@ -123,7 +123,7 @@ class Proxy:
         self._sockets = [socket.create_server(("127.0.0.1", 0), backlog=256)]
         self.port = self._sockets[0].getsockname()[1]
         self.endpoint = f"http://127.0.0.1:{self.port}"
-        self._start(self._accept)
+        self._accepting = self._start(self._accept)
 
     @property
     def fault(self):
@@ -137,6 +137,9 @@ class Proxy:
 
     def close(self):
         self.fault = None
+        with suppress(OSError):
+            self._sockets[0].shutdown(socket.SHUT_RDWR)
+        self._accepting.join()  # It may have a connection that it has not listed yet.
         for each in self._sockets:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
@@ -147,14 +150,17 @@ class Proxy:
             with suppress(OSError):
                 work(*arguments)
 
-        threading.Thread(target=run, daemon=True).start()
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        return thread
 
     def _accept(self):
         while True:
             client, _ = self._sockets[0].accept()
+            self._sockets.append(client)
             server = socket.create_connection(("127.0.0.1", self._port))
+            self._sockets.append(server)
             for each in (client, server):
-                self._sockets.append(each)
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._start(self._forward, client, server)
             self._start(self._answer, server, client)

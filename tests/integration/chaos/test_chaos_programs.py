@@ -84,6 +84,7 @@ ray.get([charge.remote(order) for order in range(20)])
     assert (tmp_path / "ledger.txt").read_text() == "mine\n"
 
 
+@pytest.mark.waits
 def test_a_hang_shows_stacks_and_what_is_waited_for(tmp_path: Path) -> None:
     program = """
 @ftray.remote(durable=True)

@@ -264,6 +264,8 @@ def test_status_shows_what_works_and_what_is_missing(cluster):
     assert "2 of 3 heads" in shown and f"head {cluster.endpoints[2].removeprefix('tcp:')} is missing" in shown
 
 
+@pytest.mark.slow
+@pytest.mark.waits
 def test_without_a_majority_each_command_answers_or_explains(cluster, caplog, monkeypatch):
     for index in (1, 2):
         with contextlib.suppress(ValueError):  # The test above has killed one.

@@ -157,7 +157,7 @@ def test_dead_heads_are_restarted_by_up_and_cleaned_up_by_down(shell: Shell, tmp
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("heads", [1, 3])
+@pytest.mark.parametrize("heads", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_up_changes_the_release_and_down_keeps_a_backup_and_no_token(shell: Shell, tmp_path: Path, heads: int) -> None:
     def count() -> int:
         with run_driver(COUNT, TIMEOUT_S, shell.environ) as driver:

@@ -84,6 +84,7 @@ def interrupt_at(team: Team, progress: str, then=lambda: True) -> str:
     return program.output
 
 
+@pytest.mark.long
 def test_hosts_fail_in_each_way_and_the_next_up_finishes_the_work() -> None:
     with team_of("abcdef") as team:
         text = json.dumps(ODD)

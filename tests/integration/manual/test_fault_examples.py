@@ -31,7 +31,7 @@ LATER_SEEDS = {
     ("sim", "split"): ("--seeds", "16..39"),
 }
 """No earlier seed shows the bug, so searching those would only take time."""
-BUGS_IN_CI = {"sim": CULPRITS, "chaos": ["export"]}
+BUGS_IN_CI = {"sim": ["sales", "billing", "inbox", "split"], "chaos": ["export"]}
 FIXES_IN_CI = {"sim": ["sales", "billing"], "chaos": []}
 """The others are `long`: the tools share their verdicts, which test_chaos_programs.py checks on real processes."""
 

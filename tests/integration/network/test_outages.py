@@ -188,7 +188,9 @@ def test_a_short_outage_costs_nothing(machines: Machines, victim: str, how: str)
     program.end()
 
 
-@pytest.mark.parametrize(("peer", "how"), [("driver", "drop"), ("b", "port-unreachable")])
+@pytest.mark.parametrize(
+    ("peer", "how"), [("driver", "drop"), pytest.param("b", "port-unreachable", marks=pytest.mark.long)]
+)
 def test_a_long_outage_between_two_live_nodes_costs_nothing(machines: Machines, peer: str, how: str) -> None:
     program = running(machines, FRAGILE)
     with outage([machines["a"]], how, peers=[machines[peer]]):
@@ -198,7 +200,14 @@ def test_a_long_outage_between_two_live_nodes_costs_nothing(machines: Machines, 
     program.end()
 
 
-@pytest.mark.parametrize(("victim", "how"), [("a", "drop"), ("driver", "host-unreachable"), ("all", "drop")])
+@pytest.mark.parametrize(
+    ("victim", "how"),
+    [
+        pytest.param("a", "drop", marks=pytest.mark.long),
+        pytest.param("driver", "host-unreachable", marks=pytest.mark.long),
+        ("all", "drop"),
+    ],
+)
 def test_a_driver_and_an_actor_without_restarts_survive_45_s(machines: Machines, victim: str, how: str) -> None:
     program = running(machines, COUNTER)
     with outage(victims(machines, victim), how):

@@ -200,7 +200,9 @@ MARKERS = {name: f"{name.upper()}-MARKER-".encode() for name in ("name", "task",
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["default", "--no-tls", pytest.param("--tls-dir", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "mode", ["default", *(pytest.param(flag, marks=pytest.mark.long) for flag in ("--no-tls", "--tls-dir"))]
+)
 def test_three_heads_lose_a_node_and_the_leader_while_the_network_is_recorded(mode: str, ours: str) -> None:
     tls = mode == "--tls-dir"
     with network(6) as machines:

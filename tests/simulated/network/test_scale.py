@@ -37,6 +37,7 @@ def test_three_times_the_nodes_cost_no_more_for_each_node_and_task():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_command_runs_all_jobs_and_the_cluster_survives_the_loss():
     done = scale("--nodes", "10,20", "--json")
     assert done.returncode == 0, done.stdout + done.stderr

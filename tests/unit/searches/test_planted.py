@@ -39,8 +39,18 @@ def search(planted: Planted, patch: pytest.MonkeyPatch) -> Outcome | None:
     return None
 
 
+LONG_SEARCHES = {
+    "background_sync_not_awaited", "double_vote_counted", "follower_says_what_is_not_there", "former_tables_count",
+    "snapshot_without_its_sessions", "stale_leader_serves_a_fresh_read", "torn_tail_accepted", "votes_for_any_log",
+    "what_was_dropped_is_under_way_for_ever",
+}  # fmt: skip
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("planted", PLANTED, ids=lambda planted: planted.name)
+@pytest.mark.parametrize(
+    "planted",
+    [pytest.param(x, id=x.name, marks=pytest.mark.long if x.name in LONG_SEARCHES else ()) for x in PLANTED],
+)
 def test_a_planted_defect_is_found(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = search(planted, monkeypatch)
     assert outcome is not None, f"{planted.name} was not noticed in {planted.seeds_max} seeds"
