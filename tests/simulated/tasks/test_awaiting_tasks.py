@@ -60,7 +60,7 @@ def test_a_task_takes_its_cpu_back(cluster):
     def parent():
         asyncio.run(awaited())
         wait_until(lambda: not free_cpus())
-        time.sleep(10)
+        time.sleep(10)  # In virtual time, the task goes on working, and must keep its CPU.
         return free_cpus()
 
     assert ftray.get(parent.remote()) == 0
