@@ -267,6 +267,7 @@ def test_status_shows_what_works_and_what_is_missing(cluster):
 @pytest.mark.slow
 @pytest.mark.waits
 def test_without_a_majority_each_command_answers_or_explains(cluster, caplog, monkeypatch):
+    run("job submit --submission-id ended -- false", 1)
     for index in (1, 2):
         with contextlib.suppress(ValueError):  # The test above has killed one.
             cluster.kill_head(index)
@@ -276,15 +277,15 @@ def test_without_a_majority_each_command_answers_or_explains(cluster, caplog, mo
     assert "A majority of the heads must run" in caplog.text
     assert "no leader has answered" in run(f"job list --address {url}").stdout
     for address in (url, os.environ["FTRAY_ADDRESS"]):
-        done = run(f"job status for-ray --address {address}")
+        done = run(f"job status ended --address {address}")
         assert "Status: FAILED" in done.stdout and "no leader has answered" in done.stderr
     assert "Start the missing heads again" in run("heads list").stdout
 
-    command = [sys.executable, "-m", "ftray.cli", "job", "logs", "for-ray", "--address", url]
+    command = [sys.executable, "-m", "ftray.cli", "job", "logs", "ended", "--address", url]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as through_dashboard:
         monkeypatch.setattr(connections, "NO_LEADER_NOTICE_S", 0.5)
         monkeypatch.setattr(connections.ClusterConnection.__init__, "__defaults__", (1.0,))
-        for words in ("job stop for-ray", "kill-actor idle"):
+        for words in ("job stop ended", "kill-actor idle"):
             errors = run(words, 1).stderr
             assert "Warning: waiting up to" in errors and "`ftray heads list`" in errors.partition("Error:")[2]
         error = through_dashboard.communicate()[1].partition("Error:")[2]

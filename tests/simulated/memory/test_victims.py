@@ -69,3 +69,14 @@ def test_a_notice_that_arrives_after_the_channel_has_closed_still_explains_the_k
     notice = Messages().before("send", "WorkerKillNotice", delay_the_notice)
     assert ftray.get(work.remote()) == 2
     notice.wait()
+
+
+@simulated(nodes=0, driver_cpus=1, settings={"memory_monitor_period_ms": 50, "lease_linger_ms": 3000})
+def test_an_unused_lease_ends_with_its_worker(cluster):
+    """The raylet replaces a killed worker's lease. The owner has no channel to the replacement, which is killed too."""
+    raylet = cluster.world.cluster.home.node.raylet
+    ftray.get(ftray.remote(lambda: None).remote())
+    cluster.world.cluster.home.machine.is_memory_full = lambda: True
+    time.sleep(2)
+    assert not get_core().submitter.dispatcher.leases
+    assert 1 <= raylet.memory.kills <= 2

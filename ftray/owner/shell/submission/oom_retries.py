@@ -78,6 +78,8 @@ class OomRetries:
                 lease.kill_pending = Drained(message.reason) if message.drained else message.reason
                 if message.heap_bytes or lease.cls.heap_bytes:
                     self._learn(lease, message.heap_bytes, killed=True)
+                if not lease.inflight and lease.lease_id in self._dispatcher.leases:
+                    self._dispatcher.close(lease)  # It may have no channel yet, whose end would show the death.
         self._raylet.send(WorkerKillAck(message.worker_id))
         self._runtime.dispatch()
         self._runtime.reactor.flush_dirty()
