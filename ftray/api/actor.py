@@ -37,7 +37,7 @@ from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
-from ftray.base import system
+from ftray.base import caller_settings, system
 from ftray.base.ids import GROUP_ID_BYTES, INDEX0
 from ftray.base.serialization.codec import NONE_PICKLED
 from ftray.base.wire.messages import ActorCreation
@@ -370,6 +370,7 @@ class ActorClass(Makes[T, P]):
             max_idempotency_keys=options.get("max_idempotency_keys") or 0,
             directory=core.runtime.directory.for_call(system.wall_time()) or "",
             ancestry=b"" if detached else core.repetitions.ancestry_in(core.runtime.context()),
+            settings=caller_settings.for_call(),
         )
         where = Where(soft=True, hard=placing.where.hard if placing.where else ()) if placing.spread else placing.where
         return creation, RegisterLateActor(

@@ -26,9 +26,10 @@ from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
 from ftray.base import system
+from ftray.base.caller_settings import for_call as settings_for_call
 from ftray.base.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.base.wire.ancestry import in_cleanup
-from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
+from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, with_surroundings
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError
 from ftray.features.core import Core, process
@@ -244,13 +245,14 @@ class RemoteFunction(Runs[F]):
             deliver_after_pickling()
         options = binding.options
         now_s = system.wall_time()
-        if directory := runtime.directory.for_call(now_s):
-            options = in_directory(options, directory)
+        directory, settings = runtime.directory.for_call(now_s), settings_for_call()
+        if directory or settings:
+            options = with_surroundings(options, directory or "", settings)
         if options.copies > 1:
             check_nodes(core, options.copies, self._what)
         submit = None
         if binding.checkpointing is not None:
-            context, args, submit = binding.checkpointing.prepare(context, args, kwargs, options.directory)
+            context, args, submit = binding.checkpointing.prepare(context, args, kwargs, options)
         info = self._ftray_info
         if binding.changes is not None:
             kwargs[CHANGES] = binding.changes

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ftray.base import program_state, system
+from ftray.base import system
 from ftray.base.config import Config
 from ftray.base.ids import driver_prefix
 from ftray.base.serialization.codec import set_default_ref_loader
@@ -118,7 +118,7 @@ def join(
                 paths,
                 cwd,
                 trace is not None,
-                program_state.capture(),
+                tuple(map(os.fsencode, map(str, sys.argv))),
             ),
         )
         registered = _await_registration(core, timeout_s)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from ftray.base import system
+from ftray.base import caller_settings, system
 from ftray.base.serialization.reductions import SCALARS
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
@@ -47,20 +47,25 @@ class _Served:
         self._failure: BaseException | None = None
         self._directory = ""
         """The directory that the initializer has entered, if any. The worker leaves it before each task."""
+        self._settings = b""
+        """The same for the decimal context and the locale."""
 
     def initialize(self, initializer: Packed, share: Share) -> None:
         """Runs the initializer, unless it has run. Raises InitializerFailed."""
         if not self._is_initialized:
             reserve_worker()
-            directory = current_directory()
+            directory, settings = current_directory(), caller_settings.for_call()
             try:
                 self.heir.enter(share, lambda: _run_initializer(*unpack(initializer)))
             except (Exception, SystemExit) as error:
                 self._failure = error
             self._is_initialized = True
             self._directory = "" if current_directory() == directory else current_directory()
+            self._settings = b"" if caller_settings.for_call() == settings else caller_settings.for_call()
         elif self._directory:
             system.chdir(self._directory)
+        if self._settings:
+            caller_settings.enter(self._settings)
         if self._failure is not None:
             raise InitializerFailed("the executor's initializer failed in this worker") from self._failure
 

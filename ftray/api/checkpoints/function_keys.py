@@ -12,7 +12,6 @@ from itertools import islice
 from typing import Any
 
 from ftray.api.checkpoints.evidence import code_hasher, substitute
-from ftray.base import program_state
 from ftray.base.hash_seed import SEED_VARIABLE, format_seed
 from ftray.features.checkpoints.calls import History, Key
 from ftray.features.checkpoints.fingerprint import (
@@ -97,13 +96,11 @@ class Code:
 
     def keys(self, environment: str, inherited: str) -> tuple[Key, Key | None, History]:
         """In a packed runtime environment: its key, and that of the first release if it has such records."""
-        settings = {name: combine(ascii(value).encode()) for name, value in program_state.changed.items()}
         if self._version is None:
             counted = _environment_part(environment, inherited, self._strings)
             if self._cluster_seed is not None:
                 counted.append(decode(environment).env_vars().get(SEED_VARIABLE) or format_seed(self._cluster_seed))
-            context = sys.version_info[:2], self._name, self._count, counted, "with evidence", *settings.values()
-            key = self._key(self.digest, context)
+            key = self._key(self.digest, (sys.version_info[:2], self._name, self._count, counted, "with evidence"))
         else:
             before = decode(inherited).env_vars().items()
             counted = [each for each in sorted(decode(environment).env_vars().items()) if each not in before]
@@ -114,7 +111,7 @@ class Code:
             its_own = _environment_part(environment, inherited, strings, with_files)
             first = self._key(digest, (sys.version_info[:2], self._name, self._count, its_own))
         parts = {**self._parts, "its runtime_env": combine(ascii(counted).encode()), "num_returns": b"%d" % self._count}
-        return key, first, self._history(parts | settings)
+        return key, first, self._history(parts)
 
     def _key(self, digest: bytes, context: tuple[Any, ...]) -> Key:
         label = digest if "<" in self._name else self._name.encode()  # Closures and lambdas share their names.

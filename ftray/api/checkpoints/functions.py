@@ -30,6 +30,7 @@ from ftray.api.checkpoints.function_keys import Code, first_hasher, hash_argumen
 from ftray.api.checkpoints.runner import Runner, hash_first, hash_value, joined, warn_not_checkpointed
 from ftray.base import system
 from ftray.base.serialization.reductions import SCALARS
+from ftray.base.wire.task_messages import TaskOptions
 from ftray.driver.restarts import begin_series, restart_of
 from ftray.features.checkpoints.calls import Call, Function
 from ftray.features.checkpoints.fingerprint import (
@@ -215,12 +216,14 @@ class Submitter:
         )
 
     def prepare(
-        self, context: TaskContext, args: Args, kwargs: dict[str, Any], directory: str
+        self, context: TaskContext, args: Args, kwargs: dict[str, Any], options: TaskOptions
     ) -> tuple[TaskContext, Args, Submit | None]:
         """Returns the context that numbers a call, its arguments with its ticket, and the function that submits it if
         it is checkpointed or traced. The calls of a traced task's threads are that task's children."""
-        if directory:  # The same relative path means another file there, so it counts like an argument.
+        if directory := options.directory:  # The same relative path means another file there, like another argument.
             kwargs = {**kwargs, "current directory": directory.removeprefix(self._core.runtime.directory.home + "/")}
+        if options.settings:
+            kwargs = {**kwargs, "decimal context and locale": options.settings}
         ticket, submit = self._ticket(context, args, kwargs)
         tracer = self._checkpoints.tracer
         if tracer.traces and self._source is not None and (trace := tracer.current()) is not None:

@@ -38,7 +38,7 @@ from ftray.api.checkpoints.runner import (
     warn_not_checkpointed,
 )
 from ftray.api.task_function import RemoteFunction
-from ftray.base import system
+from ftray.base import caller_settings, system
 from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.features.checkpoints.calls import Call, Function, History, Key
 from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, class_name, combine
@@ -139,7 +139,7 @@ def _key_of(
     checkpoints = checkpoints_of(core)
     inputs: list[bytes] = []
     hasher = Fingerprinter(partial(substitute, inputs))
-    constructed = combine(hash_arguments(hasher, *arguments), *_identify(core, inputs), _directory(core).encode())
+    constructed = combine(hash_arguments(hasher, *arguments), *_identify(core, inputs), _surroundings(core))
     environment = environment_for(core, options)
     classes = list(hasher.classes)
     for method, facts in marked.items():
@@ -158,9 +158,10 @@ def _key_of(
     return digest + msgspec.msgpack.encode(actor)
 
 
-def _directory(core: Core) -> str:
+def _surroundings(core: Core) -> bytes:
     directory = core.runtime.directory
-    return (directory.for_call(system.wall_time()) or "").removeprefix(directory.home + "/")
+    relative = (directory.for_call(system.wall_time()) or "").removeprefix(directory.home + "/")
+    return relative.encode() + caller_settings.for_call()
 
 
 def _identify(core: Core, object_ids: list[bytes]) -> list[bytes]:

@@ -102,7 +102,6 @@ from ftray.base.wire.values import UNCOMPARED as UNCOMPARED
 from ftray.base.wire.values import ActorCreation as ActorCreation
 from ftray.base.wire.values import Dependency as Dependency
 from ftray.base.wire.values import Message as Message
-from ftray.base.wire.values import ProgramState
 from ftray.base.wire.values import Ref as Ref
 from ftray.base.wire.values import Value as Value
 from ftray.base.wire.wait_messages import WaitMessage
@@ -123,7 +122,7 @@ class RegisterClient(Message, tag=20):
     cwd: str = ""
     trace: bool = False
     """The driver wants its job's `TraceEvents`."""
-    program: ProgramState = ProgramState()
+    argv: tuple[bytes, ...] = ()
 
 
 class CollectGarbage(Message, tag=164):
@@ -322,7 +321,8 @@ class WorkerAssigned(Message, tag=48):
     """The worker's GPUs for its lifetime: it never gets a lease with others."""
     trace: bool = False
     """The worker must send `TraceEvents`."""
-    program: ProgramState = ProgramState()
+    argv: tuple[bytes, ...] = ()
+    """The driver's command line, which a module may parse when the worker imports it."""
     accelerators: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {}
     """For each other kind of accelerator on this node: the worker's ids, and the variables that expose only those."""
 

@@ -66,6 +66,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """Whether the values of different attempts may be combined although they differ."""
     directory: str = ""
     """The submitter's current directory, as in `PushTask.directory`. No option sets this."""
+    settings: bytes = b""
+    """The same for `PushTask.settings`."""
     has_used_get: bool = False
     """Whether the task has given up its default retries by a queue's `get` (`features/consumers.py`). No option sets
     this."""
@@ -80,7 +82,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
         common = (self.name, self.ahead_max, self.max_calls, self.place)
         timed = self.timeout_s > 0
         resources = None
-        rare = (timed, resources, NO_SLICES, self.accept_differences, self.directory)
+        rare = (timed, resources, NO_SLICES, self.accept_differences, self.directory, self.settings)
         if any(rare):
             return (*common, *rare)
         return common if any(common) else ()
@@ -92,8 +94,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
 
 
 @lru_cache(maxsize=256)
-def in_directory(options: TaskOptions, directory: str) -> TaskOptions:
-    return replace(options, directory=directory)
+def with_surroundings(options: TaskOptions, directory: str, settings: bytes) -> TaskOptions:
+    return replace(options, directory=directory, settings=settings)
 
 
 class UntimedPush(Message, tag=2):
@@ -128,6 +130,8 @@ class PushTask(UntimedPush, tag=2):
     accepts_differences: bool = False
     directory: str = ""
     """The encoded directory in which the task was submitted; empty for the worker's home."""
+    settings: bytes = b""
+    """The submitter's decimal context and locale (`base/caller_settings.py`)."""
     ancestry: bytes = b""
     """That of the submitter (`ancestry.py`)."""
     envelopes: dict[int, Envelope] | None = None

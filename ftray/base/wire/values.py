@@ -6,7 +6,7 @@ Rule: a field whose range matters says so in its type. The decoder then refuses 
 link before a handler has changed anything, and costs no Python call.
 """
 
-from typing import Annotated, Any, NewType
+from typing import Annotated, NewType
 
 import msgspec
 
@@ -129,13 +129,5 @@ class ActorCreation(msgspec.Struct, array_like=True):
     """The field of this name in `PushTask`."""
     ancestry: bytes = b""
     """That of the creator (`ancestry.py`), unless the actor outlives it."""
-
-
-class ProgramState(msgspec.Struct, array_like=True, frozen=True):
-    """What the workers of a job take from its driver's interpreter (`base/program_state.py`)."""
-
-    argv: tuple[bytes, ...] = ()
-    decimal: dict[str, Any] = {}
-    """The fields of the decimal context, unless all have their defaults."""
-    locales: dict[str, str] = {}
-    """By the name of the category."""
+    settings: bytes = b""
+    """The field of this name in `PushTask`."""

@@ -15,7 +15,6 @@ import msgspec
 from ftray.base import system
 from ftray.base.wire.messages import Message, RegisterClient
 from ftray.base.wire.store_messages import TasksThrottled
-from ftray.base.wire.values import ProgramState
 
 JOBS_KEPT = 1_000
 
@@ -34,7 +33,7 @@ class Job(msgspec.Struct, eq=False):
     namespace: str
     sys_path: tuple[str, ...] = ()
     cwd: str = ""
-    program: ProgramState = ProgramState()
+    argv: tuple[bytes, ...] = ()
     ended: bool = False
     grace_ms: float | None = None
     """Set once it is being stopped: the time that its workers get between SIGTERM and SIGKILL."""

@@ -20,7 +20,6 @@ from ftray.base import system
 from ftray.base.ids import JOB_ID_BYTES
 from ftray.base.wire.messages import RegisterClient
 from ftray.base.wire.reactor import Reactor, Timer
-from ftray.base.wire.values import ProgramState
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
@@ -44,7 +43,7 @@ class JobSettings(msgspec.Struct, array_like=True):
     sys_path: tuple[str, ...]
     cwd: str
     trace: bool
-    program: ProgramState = ProgramState()
+    argv: tuple[bytes, ...] = ()
 
 
 class Jobs:
@@ -101,8 +100,7 @@ class Jobs:
                 reply("", f"the job was refused: {result.message}", False)
             else:
                 client.job_id = job_id
-                job = Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd, hello.program)
-                self._clients.add_job(job)
+                self._clients.add_job(Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd, hello.argv))
                 if client.gone:  # while the job was being written
                     self.on_driver_gone(client, None)
                     return
@@ -118,7 +116,7 @@ class Jobs:
         if not self._info.address:
             self._gcs.command(command, committed)
             return
-        settings = msgspec.msgpack.encode(JobSettings(hello.sys_path, hello.cwd, hello.trace, hello.program))
+        settings = msgspec.msgpack.encode(JobSettings(hello.sys_path, hello.cwd, hello.trace, hello.argv))
         added: list[Result] = []
         self._gcs.command(command, added.append)
         # Other nodes may ask for this as soon as the driver is answered.
@@ -193,7 +191,7 @@ class Jobs:
                 with contextlib.suppress(ValueError):  # Any client of the GCS can write there.
                     settings = msgspec.msgpack.decode(record.value, type=JobSettings)
             driver = job.driver_worker_id
-            self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd, settings.program))
+            self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd, settings.argv))
             if job.namespace == submissions.NAMESPACE:  # It has no driver, and its end may have been announced already.
                 self._clients.jobs[job_id].ended = True
             elif job.node_id != self._info.node_id and job.state is JobState.RUNNING:

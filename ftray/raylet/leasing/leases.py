@@ -375,7 +375,7 @@ class Leases:
         if job is not None:
             assigned.sys_path = job.sys_path
             assigned.cwd = job.cwd
-            assigned.program = job.program
+            assigned.argv = job.argv
             assigned.namespace = job.namespace
         if self._info.gpus.ids:
             assigned.gpu_variables, assigned.gpu_ids = self._info.gpus.shown(gpus)

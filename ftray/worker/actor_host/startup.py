@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.base import system
+from ftray.base import caller_settings, system
 from ftray.base.serialization.errors import remote_traceback
 from ftray.base.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.exceptions import ActorDiedError, ObjectFreedError
@@ -128,6 +128,8 @@ class ActorStartup:
         try:
             check = partial(self._libraries.check, spec.args, *spec.inline)
             state.actor_class = self._functions.load(spec.class_id, inspect=check)
+            if spec.settings:
+                caller_settings.enter_for_actor(spec.settings)
             if self._scoreboard is not None and needs_marks(spec, state.actor_class):
                 marks = begin_marks(self._scoreboard.replies, runtime.worker_id)
                 self._host.load_arguments = with_marks(self._host.load_arguments, marks, spec)

@@ -26,7 +26,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.base import program_state, system
+from ftray.base import system
 from ftray.base.ids import driver_prefix
 from ftray.base.serialization.errors import remote_traceback
 from ftray.base.wire.messages import EnvironmentReady, WorkerAssigned
@@ -166,7 +166,8 @@ def _resolved(message: WorkerAssigned) -> dict[str, Any]:
 
 
 def _enter_job(message: WorkerAssigned) -> None:
-    program_state.apply(message.program)
+    if message.argv:
+        sys.argv[:] = map(os.fsdecode, message.argv)
     threads = str(max(1, int(message.num_cpus)))
     for name in THREAD_VARIABLES:
         os.environ.setdefault(name, threads)

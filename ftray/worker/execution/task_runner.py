@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from ftray.base import system
+from ftray.base import caller_settings, system
 from ftray.base.serialization.by_value import keep_classes
 from ftray.base.serialization.codec import deserialize_args
 from ftray.base.wire.messages import PushTask, TasksReturned
@@ -119,6 +119,7 @@ class TaskRunner:
             context.place = message.place
         variable = current_task.set(context)
         held = False
+        own_settings = None
         args: Any = None
         kwargs: Any = None
         result: Any = None
@@ -151,6 +152,8 @@ class TaskRunner:
             if self._variables and (variables := self._variables.get(message.function_id)) is not None:
                 if (kwargs or variables.may_differ) and variables.restore(kwargs) and features.watches_all:
                     features.on_function_loaded(message.function_id, function)
+            if message.settings:
+                own_settings = caller_settings.enter(message.settings)
             if message.timed:
                 self._clock.start(link, task_id)
             result = function() if args is None else function(*args, **kwargs)
@@ -172,6 +175,8 @@ class TaskRunner:
             self._results.fail(link, message, error, started, held, context.function_name)
         finally:
             current_task.reset(variable)
+            if own_settings is not None:
+                caller_settings.restore(own_settings)
             context.progress = context.call = None  # They may be large, and caches keep the last context.
             if self._awaits.task is not None:
                 self._awaits.end_task()

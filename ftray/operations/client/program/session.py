@@ -6,12 +6,10 @@ Role: shell. It imports little, and asks for a proxy first. The runtime is then 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
-from ftray.base import program_state
 from ftray.base.config import config_from
 from ftray.base.importing import load
 from ftray.operations.client.transport.admission import REQUEST_BYTES_MAX, Program
@@ -36,10 +34,10 @@ def connect(
     has_own_grace = GRACE in system_config or f"FTRAY_{GRACE.upper()}" in os.environ
     grace_ms = config_from(os.environ, system_config).client_grace_ms if has_own_grace else None
     paths = load("ftray.owner.shell.rpc.import_paths")
-    state = program_state.capture()
-    if sum(len(each) + 3 for each in state.argv) > ARGV_BYTES_MAX:  # MessagePack adds up to three bytes to each.
-        state = replace(state, argv=state.argv[:1])
-    program = Program(state, namespace, log_to_driver, paths.first(), paths.current_folder(), grace_ms)
+    argv = tuple(os.fsencode(str(each)) for each in sys.argv)
+    if sum(len(each) + 3 for each in argv) > ARGV_BYTES_MAX:  # MessagePack adds up to three bytes to each.
+        argv = argv[:1]
+    program = Program(argv, namespace, log_to_driver, paths.first(), paths.current_folder(), grace_ms)
     sock = dialler.open(program, meanwhile=lambda: load("ftray.operations.client.program.core"))
     core = load("ftray.operations.client.program.core").ClientCore(dialler, log_to_driver)
     return core, {**core.connect(sock, runtime_env), "client_address": address}

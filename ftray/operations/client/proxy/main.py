@@ -12,11 +12,12 @@ import gc
 import os
 import signal
 import socket
+import sys
 
 import msgspec
 
 from ftray.api.lifecycle import REGISTER_TIMEOUT_S
-from ftray.base import program_state, system
+from ftray.base import system
 from ftray.base.importing import load
 from ftray.base.wire.keyring import Keyring
 from ftray.base.wire.paths import received
@@ -62,7 +63,7 @@ def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     from ftray.owner.shell.rpc import import_paths
 
     program = start.program
-    program_state.apply(program.state)
+    sys.argv = list(map(os.fsdecode, program.argv))
     os.environ.pop("FTRAY_JOB", None)
     import_paths.stand_for(program.import_paths)
     with contextlib.suppress(OSError, ValueError):  # Few clients share their files with the cluster.

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 from ftray.base.config import Config
-from ftray.base.wire.values import ProgramState
 
 QUERY: Final = "client"
 WEBSOCKET_PATH: Final = "/api/client"
@@ -45,7 +44,7 @@ class Admission(Struct, frozen=True):
 class Program(Struct, frozen=True):
     """What a proxy needs to join the cluster in a client's place."""
 
-    state: ProgramState = ProgramState()
+    argv: tuple[bytes, ...] = ()
     namespace: str = ""
     log_to_driver: bool = True
     import_paths: tuple[str, ...] = ()
