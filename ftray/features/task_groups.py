@@ -1,6 +1,6 @@
-"""Tells the GCS which placement groups outlive the task that has created them.
+"""Keeps the placement groups of a task that succeeds, and removes those of a task that raises.
 
-Role: shell, in workers. The leader removes a task's other groups when its worker dies
+Role: shell, in workers. The leader removes the groups that are not kept when their worker dies
 (`gcs/state/abandoned_groups.py`). A task that removes its groups itself therefore costs no further command.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ftray.gcs.state.commands import JobKvPut
+from ftray.gcs.state.commands import JobKvPut, RemoveGroup
 from ftray.gcs.state.namespaces import KEPT_GROUPS
 from ftray.owner.features import Feature
 from ftray.owner.shell.gcs_queries import ask_gcs
@@ -26,17 +26,17 @@ class TaskGroups(Feature):
         self.created: dict[bytes, None] = {}
         """The groups that the running task has created and not removed."""
 
-    def before_call_returns(self, message: Push) -> None:
-        self._keep()
-
-    def before_call_raises(self, error: BaseException) -> None:
-        self._keep()
-
-    def _keep(self) -> None:
+    def before_call_returns(self, message: Push, is_cut_short: bool) -> None:
         owner = self._owner
         while self.created:
             command = JobKvPut(owner.runtime.job_id, KEPT_GROUPS, self.created.popitem()[0], b"")
             ask_gcs(owner, "keeping a placement group", owner.gcs.command, command)
+
+    def before_call_raises(self, error: BaseException) -> None:
+        owner = self._owner
+        while self.created:
+            command = RemoveGroup(self.created.popitem()[0], "the task that created it has failed")
+            ask_gcs(owner, "removing a placement group", owner.gcs.command, command)
 
 
 def note_creation(core: Core, worker: WorkerState, group_id: bytes) -> None:

@@ -239,9 +239,9 @@ class Feature:
         """The name of the function that a call runs, unless a library has defined it. Not under the lock."""
         return ""
 
-    def before_call_returns(self, message: Push) -> None:
-        """A later attempt is about to succeed, or any call if the worker `announces_returns`. It may block or raise.
-        Not under the lock."""
+    def before_call_returns(self, message: Push, is_cut_short: bool) -> None:
+        """A later attempt is about to succeed, or any call if the worker `announces_returns`. A generator whose reader
+        has left `is_cut_short`. It may block or raise. Not under the lock."""
 
     def before_call_raises(self, error: BaseException) -> None:
         """The running task or call is about to fail. It may block. Not under the lock."""

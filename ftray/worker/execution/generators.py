@@ -157,7 +157,7 @@ class GeneratorRunner:
                     yield_result = make_result(system.perf_counter() - began_s)
                 item = None
             close(iterator)
-            self._check_repetition(run)
+            self._announce_return(run)
             self._send_last(run)
         except BaseException:
             self._on_error(run)
@@ -239,7 +239,7 @@ class GeneratorRunner:
                     await iterator.aclose()
             else:
                 close(iterator)
-            self._check_repetition(run)
+            self._announce_return(run)
             self._send_last(run)
         except BaseException:
             self._on_error(run)
@@ -258,10 +258,9 @@ class GeneratorRunner:
 
     # --- both --------------------------------------------------------------------------------------------------------
 
-    def _check_repetition(self, run: GeneratorRun) -> None:
-        """A generator without a reader has ended early, and has left out its later calls for that reason."""
-        if (run.message.attempt or self._state.announces_returns) and not (run.window.closed or run.link.closed):
-            self._runtime.features.before_call_returns(run.message)
+    def _announce_return(self, run: GeneratorRun) -> None:
+        if run.message.attempt or self._state.announces_returns:
+            self._runtime.features.before_call_returns(run.message, run.window.closed or run.link.closed)
 
     def _begin(self, link: Link, message: Push) -> GeneratorRun:
         config = self._runtime.config

@@ -109,7 +109,7 @@ class ResultWriter:
         if message.attempt or state.announces_returns:
             if count == 1 and type(result) is GeneratorType:
                 result = only_value(result)
-            runtime.features.before_call_returns(message)
+            runtime.features.before_call_returns(message, False)
             if result is not None and type(message) is PushTask and message.lacks_items:
                 raise WorkerCrashedError(LACKS_ITEMS)
         if state.last_task:

@@ -1,4 +1,4 @@
-"""The placement group of a task ends with its worker only while the task is unfinished."""
+"""The placement group of a task ends with it, unless the task succeeds."""
 
 from __future__ import annotations
 
@@ -40,6 +40,44 @@ def test_a_retry_gets_the_resources_of_a_dead_attempt(cluster, tmp_path, in_subt
         return ftray.get(ftray.remote(num_cpus=0)(work).remote(pid)) if in_subtask else work(pid)
 
     remove_placement_group(ftray.get(task.remote(), timeout=60))
+
+
+@simulated()
+def test_a_retry_gets_the_resources_of_an_attempt_that_has_raised(cluster):
+    @ftray.remote(num_cpus=0, retry_exceptions=True)
+    def task():
+        group = reserve()
+        if ftray.get_runtime_context().get_attempt_number() < 3:
+            raise ValueError("not yet")
+        return group
+
+    group = ftray.get(task.remote(), timeout=60)
+    assert states() == ["CREATED", "REMOVED", "REMOVED", "REMOVED"]
+    remove_placement_group(group)
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_the_group_of_a_closed_generator_outlasts_its_workers_next_error(cluster, tmp_path):
+    @ftray.remote(num_cpus=0)
+    def endless():
+        try:
+            yield reserve(), system.getpid()
+            while True:
+                yield None
+        finally:
+            (tmp_path / "closed").touch()
+
+    @ftray.remote(num_cpus=0)
+    def fails():
+        raise ValueError(system.getpid())
+
+    items = endless.remote()
+    group, pid = ftray.get(next(items))
+    del items
+    wait_for_file(tmp_path / "closed")
+    wait_until(lambda: ftray.get(fails.remote(), return_exceptions=True).args == (pid,))
+    assert states() == ["CREATED"]
+    remove_placement_group(group)
 
 
 @simulated()

@@ -280,9 +280,9 @@ class Repetitions(Feature):
 
     # --- the end of an attempt ----------------------------------------------------------------------------------------
 
-    def before_call_returns(self, message: Push) -> None:
+    def before_call_returns(self, message: Push, is_cut_short: bool) -> None:
         context = current_task.get()
-        if context is not None and context.call is not None and not message.accepts_differences:
+        if context is not None and context.call is not None and not (message.accepts_differences or is_cut_short):
             if context.attempt or context.checkpoint or context.repetition is not None:
                 check_end(self.owner, self.attempt_in(context), context.function_name)
 
