@@ -38,11 +38,11 @@ def watch(on_message: Callable[[Literal["send", "receive"], str, Endpoint | None
 
     def reporting_flush(link: Link) -> None:
         if link.handshake is None:
-            for header in list(_headers(link.out, reported_bytes.pop(link, 0))):
+            for header in list(_headers(_unsent(link), reported_bytes.pop(link, 0))):
                 on_message("send", name_of(header), getattr(link.sock, "endpoint", None))
         flush(link)
         if link.handshake is None and link.out:
-            reported_bytes[link] = len(link.out)
+            reported_bytes[link] = len(_unsent(link))
 
     def reporting_decode(header: bytes) -> Any:
         on_message("receive", name_of(header), None)
@@ -52,7 +52,11 @@ def watch(on_message: Callable[[Literal["send", "receive"], str, Endpoint | None
     reactor.decode = reporting_decode  # type: ignore[attr-defined, assignment]
 
 
-def _headers(frames: bytearray, start: int) -> Iterator[bytes]:
+def _unsent(link: Link) -> bytes | bytearray:
+    return b"".join([*link.ahead, link.out]) if link.ahead else link.out
+
+
+def _headers(frames: bytes | bytearray, start: int) -> Iterator[bytes]:
     while start < len(frames):
         header_bytes, payload_bytes = PREFIX.unpack_from(frames, start)
         start += PREFIX.size + header_bytes
