@@ -6,6 +6,7 @@ Role: pure. Both views add the heads and nodes that do not answer them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from ftray.base.wire.text import visible
@@ -25,10 +26,18 @@ class Problem(NamedTuple):
     incident_id: str = ""
 
 
-def problems(status: Row, incidents: Iterable[Row], now_s: float) -> list[Row]:
+def problems(status: Row, incidents: Iterable[Row], now_s: float, has_parked_actors: bool = False) -> list[Row]:
     """The problems in a cluster's status and its history. Errors come first."""
+    if not has_parked_actors:
+        incidents = filterfalse(_has_only_parked, incidents)
     found = [*_of_waits(status), *_of_faults(incidents, now_s), *_of_nodes(status)]
     return [each._asdict() for each in sorted(found, key=lambda each: each.severity != ERROR)]
+
+
+def _has_only_parked(incident: Row) -> bool:
+    """A parked actor has lost nothing once it is restarted."""
+    losses = incident["losses"]
+    return incident["state"] == "lost" and all(x["failed"] == x["outcomes"].get("actors_parked", 0) for x in losses)
 
 
 def _of_waits(status: Row) -> Iterator[Problem]:

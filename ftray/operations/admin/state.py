@@ -43,7 +43,7 @@ from ftray.base.wire.task_reports import (
 )
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
-from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.gcs.state.tables import ActorState, NodeRecord, Table
 from ftray.operations.admin import health, memory_report, rows, task_rows, waits
 from ftray.operations.admin.autoscaling import read_status
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
@@ -303,7 +303,8 @@ class ClusterState:
         in_use = [bytes.fromhex(each["node"]["node_id"]) for each in answers if each["drivers"] or each["leases"]]
         whole |= waits.WaitReport(view).of_cluster(in_use)
         faults = incidents(read_history(self._connection)) if view.tables else []
-        whole["problems"] = health.problems(whole, faults, system.wall_time())
+        has_parked = any(each.parked and each.state is not ActorState.DEAD for each in view.records(Table.ACTORS))
+        whole["problems"] = health.problems(whole, faults, system.wall_time(), has_parked)
         return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
 
     def add_explanations(self, kind: str, answer: Row) -> None:

@@ -93,6 +93,13 @@ def test_a_node_that_has_taken_nothing_is_a_problem_only_while_it_is_silent(kind
     assert [each["title"] for each in health.problems(CALM, found, 6)] == titles
 
 
+@pytest.mark.parametrize(("outcome", "stays"), [("actors_parked", False), ("actors_failed", True)])
+def test_a_parked_actor_is_a_problem_only_until_it_is_restarted(outcome, stays):
+    found = incidents_of([counted(5, kind, KILLED, JOB) for kind in ("actors_interrupted", outcome)], starts=1)
+    assert len(health.problems(CALM, found, 6, has_parked_actors=True)) == 1
+    assert len(health.problems(CALM, found, 6, has_parked_actors=False)) == stays
+
+
 def test_a_cycle_is_one_problem_and_comes_after_the_errors():
     waits = [{"reason": reason} for reason in ("f waits for a CPU", f"a\nb\n{CYCLE}", f"b\na\n{CYCLE}")]
     nodes = [{"node": {"certificate": {"end_s": 1, "warning": "it expires soon"}}}]
