@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import _bootstrap  # type: ignore[attr-defined, unused-ignore]
 from importlib.machinery import ModuleSpec
-from threading import RLock, get_native_id
+from threading import RLock, get_native_id, local
 from typing import TYPE_CHECKING, Any
 
+from ftray.base import system
 from ftray.base.origins import file_of, is_users_file
 from ftray.base.wire.user_signals import when_program_has_handler
 from ftray.features.checkpoints.footprints import resumed_calls
@@ -40,6 +41,20 @@ _watch: KernelWatch | None = None
 Scope = TaskFiles | bool | None
 """Who gets a thread's events: that collector; nobody if it is False; and otherwise all open ones. With True the next
 call gets them too, since the thread runs calls."""
+
+
+class _Thread(local):
+    """The ids of the calling thread and its process, which would cost each call five system calls."""
+
+    def __init__(self) -> None:
+        self.renew()
+
+    def renew(self) -> None:
+        self.id, self.pid = get_native_id(), os.getpid()
+
+
+_thread = _Thread()
+system.register_at_fork(after_in_child=_thread.renew)
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -114,8 +129,9 @@ class FileEvents:
     def open(self) -> TaskFiles:
         """Returns the collector of a call that begins in this thread."""
         with self._lock:
-            self._scopes.setdefault(get_native_id(), True)
-            files = self.take_between()
+            self._scopes.setdefault(_thread.id, True)
+            self._dispatch()
+            files, self._between = self._between, self.collector()
             files.used_network = False  # ftray may have fetched a stored argument.
             if not self._server and files:  # In local mode, that was the program's own work.
                 files = self.collector()
@@ -125,7 +141,7 @@ class FileEvents:
     def take_between(self) -> TaskFiles:
         """What has happened outside of calls."""
         with self._lock:
-            self.dispatch()
+            self._dispatch()
             files, self._between = self._between, self.collector()
         return files
 
@@ -133,20 +149,21 @@ class FileEvents:
         """Gives a collector its last events."""
         if id(files) in self._open:
             with self._lock:
-                self.dispatch()
-                self.forget(files)
+                self._dispatch()
+                self._open.pop(id(files), None)
 
     def forget(self, files: TaskFiles) -> None:
-        with self._lock:
-            self._open.pop(id(files), None)
+        if id(files) in self._open:
+            with self._lock:
+                self._open.pop(id(files), None)
 
     def enter(self, scope: Scope) -> Scope:
         """Sets who gets the calling thread's events, and returns who did."""
-        if self._pid != os.getpid():  # The lock may have been held at the fork.
+        if self._pid != _thread.pid:  # The lock may have been held at the fork.
             return None
-        thread = get_native_id()
+        thread = _thread.id
         with self._lock:
-            self.dispatch()
+            self._dispatch()
             before = self._scopes.pop(thread, None)
             if scope is not None:
                 self._scopes[thread] = scope
@@ -163,21 +180,24 @@ class FileEvents:
 
     def dispatch(self) -> None:
         with self._lock:
-            if _watch is None or not _watch.has_events:
-                return
-            for event in _watch.take():
-                scope = self._scopes.get(event[0])
-                if isinstance(scope, TaskFiles):
-                    receivers = [scope]
-                elif scope is False:
-                    continue
-                else:
-                    receivers = [*self._open.values(), *([self._between] if scope or not self._open else ())]
-                for files in receivers:
-                    files.add(event)
-                if event[2] == CONNECT and event[1] and self._open and isinstance(descriptor := event[6], int):
-                    with suppress(OSError):
-                        self.sockets[descriptor] = os.fstat(descriptor).st_ino
+            self._dispatch()
+
+    def _dispatch(self) -> None:
+        if _watch is None or not _watch.has_events:
+            return
+        for event in _watch.take():
+            scope = self._scopes.get(event[0])
+            if isinstance(scope, TaskFiles):
+                receivers = [scope]
+            elif scope is False:
+                continue
+            else:
+                receivers = [*self._open.values(), *([self._between] if scope or not self._open else ())]
+            for files in receivers:
+                files.add(event)
+            if event[2] == CONNECT and event[1] and self._open and isinstance(descriptor := event[6], int):
+                with suppress(OSError):
+                    self.sockets[descriptor] = os.fstat(descriptor).st_ino
 
     def has_connections(self) -> bool:
         """Whether a connection of an earlier call is still open. Its use causes no event."""
@@ -201,7 +221,7 @@ class FileEvents:
         """Any task of this worker may leave something in a user's module that a checkpointed one uses later."""
         load = self._originals["_load_unlocked"]
         is_users = spec.has_location and is_users_file(str(spec.origin))
-        if not is_users or not (self._server or self._open) or self._pid != os.getpid():
+        if not is_users or not (self._server or self._open) or self._pid != _thread.pid:
             return load(spec)
         self.start()
         files = self.collector()
