@@ -535,6 +535,15 @@ def test_regions_are_filled_again_after_a_reverted_edit(project):
         assert (project.folder / "regions").read_text() == 3 * letter
 
 
+@pytest.mark.parametrize("first_ending", ["", "crash"])
+def test_regions_are_filled_again_after_a_killed_run_with_an_edit(project, first_ending):
+    project.write({"job.py": REGIONS})
+    for letter, ending in (("a", first_ending), ("b", "crash"), ("a", "crash")):
+        project.run(letter, ending)
+        assert (project.folder / "regions").read_text() == 3 * letter
+    assert not project.run("a").ran
+
+
 @pytest.mark.parametrize("ending", ["", "crash"])
 def test_an_input_may_be_gone_only_if_its_job_has_cleaned_it_up(project, ending):
     job = """

@@ -9,9 +9,9 @@ auxiliary record of each function. Until then that record says that the job was 
 | an input that is gone | if it was gone at the job's end | always |
 | a listed folder that is empty or gone | if it was so at the end of a job that had failed | always |
 | a created folder with other names | if it had other names at the job's end | always |
-| an updated file | if it is as that job, which used the call, has left it | unless this program has changed it |
+| an updated file | if it is as that job has left it | unless this program has changed it |
 
-The last condition makes a call run again after a reverted edit, since the job with the edit has not used that call.
+An updated file is excused only for the calls that the job has used. So a call runs again after a reverted edit.
 """
 
 from __future__ import annotations

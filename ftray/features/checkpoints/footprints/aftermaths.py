@@ -24,7 +24,7 @@ from ftray.features.checkpoints.store import CheckpointStore
 FOLLOWED_MAX = 1_000_000
 """The most inputs, and the most outputs, that are followed for one function."""
 REWRITES_MAX = 64
-"""Beyond this many updated files, a running job rewrites an aftermath only when their number has doubled."""
+"""Beyond this many updated files and reused calls, a running job rewrites an aftermath only when that has doubled."""
 _CREATED = Kind.CREATED
 _CLEANABLE = frozenset((*INPUTS, Kind.LISTING, Kind.CREATED))
 
@@ -35,12 +35,17 @@ class _Account:
         self.is_compared = False
         self.stored = earlier
         self.marked_count = -1
-        """How many updated files the running job has stored, or -1 before its first result."""
+        """The `count` when the running job has last stored an aftermath, or -1 before its first result."""
+        self.reused_count = 0
         self.inputs: dict[bytes, File] = {}
         self.writers: dict[bytes, list[bytes]] = {}
         """The keys of the calls that have written each name."""
         self.updated: set[bytes] = set()
         """The names among them that some call has updated in place."""
+
+    @property
+    def count(self) -> int:
+        return len(self.updated) + self.reused_count if self.updated else 0
 
 
 class Aftermaths:
@@ -99,6 +104,7 @@ class Aftermaths:
     def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool = False) -> None:
         """Takes note of a call that is reused, or has run."""
         account = self._accounts.get(function) or self._account(function)
+        account.reused_count += not has_run
         for file in footprint.files:
             if file.kind in _CLEANABLE:
                 if len(account.inputs) < FOLLOWED_MAX:
@@ -139,13 +145,16 @@ class Aftermaths:
         return any(name in account.writers for account in list(self._accounts.values()))
 
     def _marked(self, account: _Account, job: bytes) -> Record:
-        """What holds if this job is interrupted."""
-        account.marked_count = len(account.updated)
+        """What holds if this job is interrupted. It may have overwritten the data of the calls that it has not used."""
+        account.marked_count = account.count
         shared = dict(account.earlier.shared)
         for name in account.updated | shared.keys():
             earlier = shared.get(name) or Shared(self._updated[name])
             file = File(Kind.TESTED, name, earlier.file.root, 0, SOME_FILE)
-            shared[name] = Shared(file, earlier.keys | set(account.writers.get(name, ())), earlier.jobs | {job})
+            if name in account.updated:
+                shared[name] = Shared(file, set(account.writers[name]), {job})
+            else:
+                shared[name] = Shared(file, earlier.keys, earlier.jobs | {job})
         return _record_of(account, Aftermath(True, account.earlier.cleaned, shared))
 
     def close(self, is_finished: bool) -> Iterator[tuple[str, Record]]:
@@ -181,7 +190,7 @@ def _program_start_s() -> float:
 
 
 def _is_outdated(account: _Account) -> bool:
-    count = len(account.updated)
+    count = account.count
     return count > account.marked_count and (count <= REWRITES_MAX or count >= 2 * account.marked_count)
 
 
