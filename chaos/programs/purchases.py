@@ -8,6 +8,7 @@ Every caller fails once after its purchases, by its own error or by that of a ca
 is one start of a job that the simulator may restart. The result lists an order once for each sale, and -1 for each
 ticket or count too many or too few. One caller buys only under a reservation, which its failed attempt has released.
 Another holds a placement group and a CPU while it awaits the subtask that buys, so a crash must free the group.
+A third buys only after a task has trained a model, from whose reads its retry must compute the same changes.
 """
 
 from __future__ import annotations
@@ -131,6 +132,38 @@ def buy_in_group(step, *args):
         ftray.util.remove_placement_group(group)
 
 
+class Learner:
+    def __init__(self, size):
+        self.value, self.padding = 0, bytes(size)
+
+    def read(self):
+        return self.value, self.padding
+
+    def apply(self, change):
+        self.value += change
+
+    def has_restarted(self):
+        return ftray.get_runtime_context().was_current_actor_reconstructed
+
+
+def train(model):
+    apply = ftray.remote(num_cpus=0, max_retries=-1)(lambda model, change: ftray.get(model.apply.remote(change)))
+    for _ in range(3):
+        ftray.get(apply.remote(model, ftray.get(model.read.remote())[0] + 1))
+    1 // attempt()
+
+
+def buy_trained(step, shop, orders, size):
+    model = ftray.remote(durable=True)(Learner).remote(min(size, 40_000))
+    try:
+        ftray.get(ftray.remote(num_cpus=0, max_retries=-1, retry_exceptions=[ZeroDivisionError])(train).remote(model))
+        is_right = ftray.get(model.read.remote())[0] == 7
+    except ftray.exceptions.RepeatedCallError:
+        is_right = size and ftray.get(model.has_restarted.remote())
+    if is_right:
+        buy(step, shop, orders, size)
+
+
 class Buyer:
     def run(self, work, *args):
         return work(*args)
@@ -146,6 +179,8 @@ def start_purchase(caller, *args):
         return ftray.put(buy(*args))
     if caller == "reserver":
         return ftray.put(buy_reserved(*args))
+    if caller == "trainer":
+        return ftray.put(buy_trained(*args))
     if caller == "group":
         return ftray.remote(max_retries=-1)(buy_in_group).remote(*args)
     if caller == "method":

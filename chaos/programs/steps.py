@@ -434,8 +434,9 @@ class Billing(_Step, frozen=True):
 
 
 Buyer = Literal[
-    "driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver", "group"
-]
+    "driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver", "group",
+    "trainer",
+]  # fmt: skip
 
 
 class Purchase(_Step, frozen=True):

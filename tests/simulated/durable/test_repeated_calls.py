@@ -397,6 +397,35 @@ def test_a_call_that_changed_nothing_neither_sees_nor_undoes_what_followed(clust
     assert twice(work) == ([], ["a", "b"])
 
 
+@ftray.remote(durable=True)
+class Weights:
+    def __init__(self, size_bytes):
+        self.values = np.zeros(size_bytes // 8)
+
+    def read(self):
+        return self.values
+
+    def apply(self, step):
+        self.values += step
+
+
+@pytest.mark.parametrize("applies_in_subtask", [False, True])
+@pytest.mark.parametrize("size_bytes", [40_000, LARGE])
+@simulated()
+def test_a_retry_gets_the_large_reads_from_which_its_changes_were_computed(cluster, size_bytes, applies_in_subtask):
+    def apply(step):
+        get(weights.apply.remote(step))
+
+    def train():
+        for _ in range(3):
+            step = get(weights.read.remote())[0] + 1
+            get(in_a_task(apply, step)) if applies_in_subtask else apply(step)
+
+    weights = Weights.remote(size_bytes)
+    twice(train)
+    assert set(get(weights.read.remote())) == {7}
+
+
 @simulated()
 def test_a_retry_polls_only_twice_and_its_last_read_is_fresh(cluster):
     def work():

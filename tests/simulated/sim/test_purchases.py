@@ -12,6 +12,7 @@ from chaos.programs.steps import Purchase
 from ftray.chaos.faults import Fault
 from ftray.features.durable.caller.repetitions import Repetitions
 from ftray.features.durable.log.journal import Journal
+from ftray.features.durable.log.large_reads import LargeReads
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
@@ -20,8 +21,8 @@ from property_tests.searches.cluster.scenario import Scenario
 pytestmark = pytest.mark.heavy
 
 
-def scenario(callers, *faults):
-    step = Purchase(1, count=3 * len(callers), callers=callers)
+def scenario(callers, *faults, padding=0):
+    step = Purchase(1, count=3 * len(callers), padding=padding, callers=callers)
     program = Program(Shape(nodes=2, scarce="", durable=True, checkpoints="checkpointed" in callers), (step,))
     return Scenario(seed=0, layout=Layout(), faults=faults, program=program)
 
@@ -56,6 +57,13 @@ def trust_undone_calls():
 )
 def test_a_purchase_finds_a_mistake(plant, caller, symptom):
     assert symptom in run_scenario(scenario((caller,)), prepare=plant).message
+
+
+def test_a_purchase_finds_a_forgotten_read():
+    training = scenario(("trainer",), padding=200_000)
+    assert run_scenario(training).ok
+    forgetful = partial(skip, LargeReads, "add")
+    assert "has delivered []" in run_scenario(training, prepare=forgetful).message
 
 
 def test_a_purchase_finds_the_group_of_a_dead_task():

@@ -24,16 +24,15 @@ from ftray.features.durable.actor.references import LogReferences, Refs
 from ftray.features.durable.caller.attempt_ends import UNDOING_REMEDY
 from ftray.features.durable.caller.call_digests import digest_of_call
 from ftray.features.durable.caller.journal_queries import HasChanged, Raised, Unmatched
-from ftray.features.durable.log.journal import Journal
+from ftray.features.durable.log.journal import READ_SHARE, Journal
 from ftray.features.durable.log.journal_holders import Holder
+from ftray.features.durable.log.large_reads import LARGE_BYTES, LargeReads
 from ftray.features.durable.log.records import DurableLog, JournalEntry, Reply, size_of
 from ftray.owner.references.objects import location_of
 from ftray.owner.shell.runtime.state import Runtime
 
 SHARE_OF_STATE_BUDGET = 32
 """The outcomes in the journal may take this fraction of `held_state_bytes_max`."""
-READ_BYTES_MAX = 32 << 10
-"""A call that changes nothing runs again in each attempt if its result is larger."""
 REMEDIES = (
     "Save progress, or split the work into checkpointed tasks, so that a repetition skips its earlier calls. Or give "
     "the calls an idempotency_key, declare the method with @ftray.method(idempotent=True) if a repetition is harmless"
@@ -47,6 +46,7 @@ class Journaling:
         config = runtime.config
         bytes_max = config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
         self.journal = Journal(log, config.journal_calls_max, bytes_max, runtime.detached)
+        self._large_reads = LargeReads(bytes_max // READ_SHARE)
         self._kept = KeptReplies(runtime, references, class_name)
         self.invoked: set[str] = set()
         """The methods that a call for the journal has run in this incarnation."""
@@ -154,32 +154,31 @@ class Journaling:
             is_required = not is_unchanged and (is_known or call.has_submitted or method not in self._readers)
             if message.key and not is_required:
                 self._unchanged.add(call.key)
-            if not call.digest or (is_unchanged and (call.large or call.refs or size_of(call.reply) > READ_BYTES_MAX)):
+            if not call.digest or (is_unchanged and call.refs):
+                continue
+            bytes_max = self._large_reads.bytes_max if is_unchanged else self.journal.bytes_max
+            reply = _whole_reply(call, bytes_max) if call.large else call.reply
+            if is_unchanged and reply is None:
                 continue
             key = call.key + b"%d" % message.attempt if message.attempt else call.key
-            reply = self._whole_reply(call) if call.large else call.reply
             pinned_bytes = 0
             if call.refs and reply is not None:
                 self._kept.add(key, call.refs)
                 locations = (location_of(self._runtime.entries.get(ref.binary())) for ref in call.refs)
                 pinned_bytes = sum(location.size for location in locations if location is not None)
             holder = call.holder
-            if holder not in entries:
-                entries[holder] = {}
             entry = JournalEntry(holder.key, call.digest, method, reply, is_required, pinned_bytes, (), is_unchanged)
             if message.caller[-1]:
                 entry.is_cleanup, entry.has_submitted = True, call.has_submitted
+            if is_unchanged and size_of(reply or b"") > LARGE_BYTES:
+                self._large_reads.add(holder, key, entry)
+                continue
+            for reader, its_key, read in self._large_reads.take_before(holder) if self._large_reads.waiting else ():
+                entries.setdefault(reader, {})[its_key] = read
+            if holder not in entries:
+                entries[holder] = {}
             entries[holder][key] = entry
         return entries
-
-    def _whole_reply(self, call: Call) -> Reply | None:
-        """A call's large values go to the caller's store, which does not outlast the caller."""
-        large = call.large or {}
-        assert isinstance(call.reply, Reply)
-        if sum(value.size for value in large.values()) > self.journal.bytes_max:
-            return None
-        values = [large[at].to_bytes() if at in large else value for at, value in enumerate(call.reply.values)]
-        return replace(call.reply, values=values, stored={})
 
     def stage(self, batch: list[Call], entries: dict[Holder, dict[bytes, JournalEntry]]) -> Refs:
         """Takes the result of `entries_for`. Returns what to release after the next commit. Under the lock."""
@@ -227,3 +226,13 @@ class Journaling:
                 if count > query.reused.get(function, 0):
                     found.append(f"the calls of {self._class_name} from {function} with its earlier arguments")
         reply(found[0].encode(errors="replace") if found else b"")
+
+
+def _whole_reply(call: Call, bytes_max: int) -> Reply | None:
+    """A call's large values go to the caller's store, which does not outlast the caller."""
+    large = call.large or {}
+    assert isinstance(call.reply, Reply)
+    if sum(value.size for value in large.values()) > bytes_max:
+        return None
+    values = [large[at].to_bytes() if at in large else value for at, value in enumerate(call.reply.values)]
+    return replace(call.reply, values=values, stored={})

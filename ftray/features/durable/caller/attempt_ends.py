@@ -21,9 +21,10 @@ if TYPE_CHECKING:
     from ftray.owner.shell.owner import Owner
 
 REMEDIES = (
-    "Make the same calls in each attempt, and take times and random numbers as arguments. Or give the call an "
-    "idempotency_key, or declare the method with @ftray.method(idempotent=True) if a repetition is harmless. For a "
-    "task or a call, accept_differences=True allows the difference"
+    "Make the same calls in each attempt: take times and random numbers as arguments, and base no call on a read that "
+    "runs again, such as that of a read_only method. Or give the call an idempotency_key, or declare the method with "
+    "@ftray.method(idempotent=True) if a repetition is harmless. For a task or a call, accept_differences=True allows "
+    "the difference"
 )
 UNDOING_REMEDY = (
     "If one call undoes another, as a refund or the release of a lock does, both must run in each attempt. Make their "

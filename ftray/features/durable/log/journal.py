@@ -12,7 +12,8 @@ Rules
   It takes another's only if that cannot swap two outcomes, as it would for calls of `next_id()`.
 - A call that has changed nothing is repeated only if its attempt has changed something afterwards. Running it again
   would let it see that change, or undo it as `reset()` does. A later read is fresh, so that a retry can succeed.
-  Of a caller's equal reads between two of its changes, only the first and the last stay, so no polling is replayed.
+  Of a caller's equal reads between two changes by it or its subtasks, only the first and the last stay, so no polling
+  is replayed.
 - An attempt that raises may be retried for that error. Its later attempts do not repeat the call whose error it was.
   A restart of the actor forgets that, except that the failed call is no longer required.
 - A *cleanup* is a call that is made while an exception is handled. If it may have undone an earlier change, only
@@ -71,6 +72,8 @@ class Journal:
         self._reads: dict[bytes, int] = {}
         """The same for reads, each with an equal share for its entry."""
         self._reads_bytes = 0
+        self._pollers: dict[tuple[bytes, bytes], set[Holder]] = {}
+        """The holders that have `polls`, by the id and the run of their level."""
         self._number = max((entry.number for entry in self.entries.values()), default=0)
         self.released: list[bytes] = []
         """The keys of the outcomes with references that were dropped. The shell empties the list."""
@@ -296,8 +299,10 @@ class Journal:
         for key, entry in entries.items() if self._reads else ():
             if entry.is_read:
                 self._replace_poll(holder, key, entry.digest)
-            elif holder.polls:
-                holder.polls.clear()
+            elif self._pollers:
+                for attempt in holder.runs.items():
+                    for poller in self._pollers.pop(attempt, ()):
+                        poller.polls.clear()
         while self._counted_bytes > self.bytes_max:
             self.replace_reply(next(iter(self._counted)), None)
         if (excess := len(self.entries) - len(self._reads) - self.calls_max) > 0:
@@ -307,6 +312,8 @@ class Journal:
             self._evict(self._reads, len(self._reads) // EVICTED_SHARE + 1)
 
     def _replace_poll(self, holder: Holder, key: bytes, digest: bytes) -> None:
+        level = holder.matched[-1]
+        self._pollers.setdefault((level.id, level.run), set()).add(holder)
         earlier = holder.polls.get(digest)
         holder.polls[digest] = b"" if earlier is None else key
         if earlier and not self.entries[earlier].repetitions:
@@ -430,6 +437,7 @@ class Journal:
             if not runs[run]:
                 del runs[run]
                 self._pools.pop((level_id, run), None)
+                self._pollers.pop((level_id, run), None)
             if not runs:
                 del self._attempts[level_id]
 

@@ -57,7 +57,7 @@ class Holder:
         self.latest = 0
         """The number of the latest change that it has repeated."""
         self.polls: dict[bytes, bytes] = {}
-        """By digest, for the reads since its last change: the key of the latest, unless that is the first."""
+        """By digest, for the reads since its attempt's last change: the key of the latest, unless that is the first."""
 
     def is_rival(self, other: Holder) -> bool:
         return any(other.runs.get(level_id, run) != run for level_id, run in self.runs.items())
