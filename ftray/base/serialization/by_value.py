@@ -42,6 +42,7 @@ from cloudpickle import cloudpickle
 
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
+from ftray.base.serialization import class_identity
 from ftray.base.serialization.class_skeletons import (
     hook_of,
     is_importable,
@@ -115,20 +116,11 @@ def named(parts: Any, thing: Any) -> Any:
     is_local = "<" in thing.__qualname__
     if type(thing) is FunctionType:
         values = thing.__closure__, thing.__defaults__, thing.__kwdefaults__, vars(thing) if is_local else None
-        return str, (name + _text_of(thing.__code__),), values
+        return str, (name + class_identity.text_of_constant(thing.__code__),), values
     if not is_local or thing in _received_classes or len(parts) < 3:
         return str, (name,)
     attributes = sorted(parts[2][0].items())  # Libraries keep their bookkeeping in private ones.
     return str, (name,), [(key, value) for key, value in attributes if key[0] != "_" or type(value) is FunctionType]
-
-
-def _text_of(constant: object) -> str:
-    """Like `repr`, but without the address of code, and without the order of a set, which depends on hashes."""
-    if type(constant) is CodeType:
-        return f"{constant.co_code!r}{constant.co_names}({','.join(map(_text_of, constant.co_consts))})"
-    if type(constant) is frozenset:
-        return repr(sorted(map(_text_of, constant)))
-    return repr(constant)
 
 
 # --- what inner code uses ---------------------------------------------------------------------------------------------
@@ -294,10 +286,9 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
     its effects are among the attributes. Raises SerializationError if the class cannot be made.
     """
     class_id = arguments[_ID_AT.get(make, 1)]
-    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
-    if known is not None:
-        found: type = known
-        return found
+    name = arguments[1 if make in _ID_AT else 3]
+    if (known := class_identity.find(class_id, name)) is not None:
+        return known
     with _making:
         hooks = [
             (base, vars(base)["__init_subclass__"])
@@ -307,7 +298,7 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
         try:
             for base, _ in hooks:
                 hook_of(type(base), "__delattr__")(base, "__init_subclass__")
-            with _naming_failures(arguments[1 if make in _ID_AT else 3]):
+            with _naming_failures(name):
                 made: type = cloudpickle._lookup_class_or_track(class_id, make(*arguments))
         finally:
             for base, hook in hooks:

@@ -25,7 +25,7 @@ import cloudpickle
 
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
-from ftray.base.serialization import by_value, class_skeletons, deferred_names, os_names
+from ftray.base.serialization import by_value, class_identity, class_skeletons, deferred_names, os_names
 from ftray.base.serialization.libraries import array_attributes, data_classes, has_numpy_pickle, reduce_data
 from ftray.base.serialization.package_versions import module_name_of
 from ftray.base.serialization.reductions import PROTOCOL, WithReducer
@@ -155,6 +155,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if _OS_NAMES and id(obj) in _OS_NAMES:
             return _OS_NAMES[id(obj)]
         if callable(obj) and (kind is FunctionType or issubclass(kind, type)):
+            if kind is not FunctionType:
+                class_identity.assign_id(obj)
             try:
                 parts = NotImplemented if id(obj) in _HELPER_IDS else super().reducer_override(obj)
             except Exception:

@@ -1,6 +1,6 @@
 """Makes stored instances of the program's classes load as instances of this run's classes.
 
-Role: shell. A class that is pickled by value carries a random id, by which processes recognise it. A record notes the
+Role: shell. A class that is pickled by value carries an id, which may be random. A record notes the
 name for each id, and a later run replaces the ids with its own. The key covers the classes' code, so it is unchanged.
 
 The classes that one factory function makes share their name, so the record also has *marks* that tell them apart.
@@ -23,6 +23,7 @@ import msgspec
 from cloudpickle import cloudpickle
 from xxhash import xxh3_64_hexdigest
 
+from ftray.base.serialization.class_identity import assign_id
 from ftray.base.serialization.reached_code import closure_values
 from ftray.base.serialization.reductions import SCALARS
 from ftray.features.checkpoints.fingerprint import class_name, encode_plain, find_by_name
@@ -76,6 +77,7 @@ def current_ids(names: Mapping[str, str], used: Sequence[type]) -> dict[str, str
         else:
             candidates = [] if old.endswith(_MARKS) else _by_name(name, used)
         if len(candidates) == 1:
+            assign_id(candidates[0])
             found[old] = cloudpickle._get_or_create_tracker_id(candidates[0])  # noqa: SLF001
     counts = Counter(found.values())
     return {old: new for old, new in found.items() if counts[new] == 1}

@@ -29,7 +29,7 @@ LIBRARIES = {
     "worker": set(),
 }
 """The libraries that each process may import, beyond those that it has inherited."""
-MODULES_MAX = {"driver": 325, "node": 370, "fork server": 275}
+MODULES_MAX = {"driver": 326, "node": 370, "fork server": 275}
 """How many of our modules each process may import. A hundred of them cost about 15 ms."""
 UNUSED = {
     "ftray.autoscaler", "ftray.base.wire.node_queries", "ftray.base.wire.tls_folder", "ftray.base.wire.tls_socket",
