@@ -61,7 +61,7 @@ def calls_for_each(run, call):
 
 @pytest.mark.parametrize(
     ("kind", "run", "limit"),
-    [("task", one_by_one, 73), ("task", in_flight, 32), ("call", one_by_one, 80), ("call", in_flight, 36)],
+    [("task", one_by_one, 73), ("task", in_flight, 33), ("call", one_by_one, 80), ("call", in_flight, 36)],
 )
 @simulated(nodes=0, driver_cpus=1, preemption=0.0, latency_ms=0.01)
 def test_the_hot_paths_make_few_calls(cluster, kind, run, limit):

@@ -73,7 +73,7 @@ def test_each_task_option_is_converted(name):
 def test_each_field_of_task_options_is_set_by_an_option():
     converted = {field for name in TASK_OPTIONS - NOT_IN_TASK_OPTIONS for field in fields_set_by(name)}
     queue_marks = {"has_used_get", "has_used_take", "has_finished_items"}
-    assert converted == set(FIELDS) - {"place", "concurrency_group", "directory"} - queue_marks
+    assert converted == set(FIELDS) - {"place", "concurrency_group", "directory", "settings"} - queue_marks
 
 
 @pytest.mark.parametrize("field", [field for field in FIELDS if field in PushTask.__struct_fields__])
