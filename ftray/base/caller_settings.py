@@ -2,7 +2,7 @@
 
 Role: shell, in callers and workers. The settings are the locale, and the precision, rounding and traps of `decimal`.
 
-Rule: a call carries only a context or a category that is not the default. Otherwise the worker keeps its own, which a
+Rule: a call carries only the fields and categories that are not the default. The worker keeps its own others, which a
 setup hook or a module's import may have set. A change of the locale by native code goes unseen.
 """
 
@@ -11,25 +11,31 @@ from __future__ import annotations
 import decimal
 import locale
 import logging
-from _locale import LC_ALL, setlocale
+from _locale import setlocale
 from decimal import getcontext
 from functools import cache
+from typing import Any
 
 from msgspec import msgpack
 
 log = logging.getLogger("ftray.worker")
 
 _PRECISION, _ROUNDING = 28, decimal.ROUND_HALF_EVEN
-_DEFAULT = decimal.Context(traps=[decimal.DivisionByZero, decimal.InvalidOperation, decimal.Overflow])
+_TRAPPED = decimal.DivisionByZero, decimal.InvalidOperation, decimal.Overflow
+_DEFAULT = decimal.Context(_PRECISION, _ROUNDING, traps=list(_TRAPPED))
 _TRAPS = _DEFAULT.traps
 _CATEGORIES = "LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME"
-_Decimal = tuple[int, str, tuple[str, ...]]
-_Locales = tuple[tuple[str, str], ...]
-Saved = tuple[decimal.Context, str]
+Settings = dict[str, Any]
+"""By the name of a field of the context, or of a category."""
 
 
-def _changed_locales() -> _Locales:
-    return tuple((each, name) for each in _CATEGORIES if (name := setlocale(getattr(locale, each))) != "C")
+def _fields_of(context: decimal.Context) -> Settings:
+    traps = [signal.__name__ for signal, is_trapped in context.traps.items() if is_trapped]
+    return {"prec": context.prec, "rounding": context.rounding, "traps": traps}
+
+
+def _changed_locales() -> Settings:
+    return {each: name for each in _CATEGORIES if (name := setlocale(getattr(locale, each))) != "C"}
 
 
 def _set_locale(category: int, name: str | None = None) -> str:
@@ -41,6 +47,7 @@ def _set_locale(category: int, name: str | None = None) -> str:
     return result
 
 
+_DEFAULT_FIELDS = _fields_of(_DEFAULT)
 _locales = _changed_locales()
 vars(locale)["_setlocale"] = _set_locale
 
@@ -48,37 +55,39 @@ vars(locale)["_setlocale"] = _set_locale
 def for_call() -> bytes:
     """The encoded settings of this thread; empty if all are the defaults. A hot path."""
     context = getcontext()
-    if context.prec != _PRECISION or context.rounding != _ROUNDING or context.traps != _TRAPS:
-        traps = tuple(signal.__name__ for signal, is_trapped in context.traps.items() if is_trapped)
-        return msgpack.encode(((context.prec, context.rounding, traps), _locales))
-    return msgpack.encode((None, _locales)) if _locales else b""
+    if not _locales and context.prec == _PRECISION and context.rounding == _ROUNDING and context.traps == _TRAPS:
+        return b""
+    changed = {name: value for name, value in _fields_of(context).items() if value != _DEFAULT_FIELDS[name]}
+    return msgpack.encode(changed | _locales)
 
 
-def enter(settings: bytes) -> Saved:
-    """Puts a caller's settings in force, and returns the former ones. It must follow imports, which may set some."""
-    saved = getcontext(), setlocale(LC_ALL)
-    fields, locales = msgpack.decode(settings, type=tuple[_Decimal | None, _Locales])
-    if fields is not None:
-        precision, rounding, traps = fields
-        decimal.setcontext(decimal.Context(precision, rounding, traps=[getattr(decimal, name) for name in traps]))
-    for category, name in locales:
-        try:
-            _set_locale(getattr(locale, category), name)
-        except locale.Error:
-            _warn_of_missing(name)
-    return saved
+def enter(settings: bytes) -> Settings:
+    """Puts a caller's settings in force, and returns those that they replace. It must follow the imports."""
+    wanted = msgpack.decode(settings, type=Settings)
+    fields = _fields_of(getcontext())
+    replaced = {name: fields[name] if name in fields else _locales.get(name, "C") for name in wanted}
+    restore(wanted)
+    return replaced
 
 
-def restore(saved: Saved) -> None:
-    decimal.setcontext(saved[0])
-    if setlocale(LC_ALL) != saved[1]:
-        _set_locale(LC_ALL, saved[1])
+def restore(settings: Settings) -> None:
+    context = getcontext()
+    for name, value in settings.items():
+        if name == "traps":
+            context.traps = {signal: signal.__name__ in value for signal in context.traps}
+        elif name not in _CATEGORIES:
+            setattr(context, name, value)
+        else:
+            try:
+                _set_locale(getattr(locale, name), value)
+            except locale.Error:
+                _warn_of_missing(value)
 
 
 def enter_for_actor(settings: bytes) -> None:
     """Also changes the context with which the actor's threads and coroutines begin."""
     enter(settings)
-    for name in ("prec", "rounding", "traps"):
+    for name in _DEFAULT_FIELDS:
         setattr(decimal.DefaultContext, name, getattr(getcontext(), name))
 
 

@@ -14,21 +14,21 @@ from __future__ import annotations
 import sys
 from enum import Enum
 from functools import partial
-from types import CodeType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from cloudpickle import cloudpickle
 from xxhash import xxh3_128_hexdigest
 
 from ftray.base import system
-from ftray.base.origins import namespace_of
+from ftray.base.origins import loaded_attribute, namespace_of
 from ftray.base.serialization.deferred_names import annotations_of
-from ftray.base.serialization.reached_code import UNBOUND, Reach, SentCode, functions_in
+from ftray.base.serialization.instructions import uses_of_globals
+from ftray.base.serialization.reached_code import closure_of, functions_in
 from ftray.base.serialization.reductions import SCALARS
 from ftray.base.wire.user_signals import raised_by_handler
 
 VALUES_MAX = 10_000
-_BOOKKEEPING = "_abc_impl"
 
 
 class _UnknownError(Exception):
@@ -41,7 +41,7 @@ def assign_id(kind: type) -> None:
     if vars(kind).get("__module__") != "__main__" or "<" in kind.__qualname__ or kind in ids:
         return
     try:
-        class_id = xxh3_128_hexdigest(_Definition(kind).text().encode(errors="backslashreplace"))
+        class_id = xxh3_128_hexdigest(_Definition().text_of(kind).encode(errors="backslashreplace"))
     except Exception as error:  # Also for a value that another thread changes, or that contains itself.
         if raised_by_handler(error):
             raise
@@ -72,24 +72,13 @@ def text_of_constant(constant: object) -> str:
 
 
 class _Definition:
-    def __init__(self, kind: type) -> None:
-        self._kind = kind
+    """The text of a class, with all of the main program that it uses. `text_of` raises _UnknownError."""
+
+    def __init__(self) -> None:
         self._room = VALUES_MAX
-        self._code: dict[int, Any] = {}
-        """The classes and functions among the values, by id. `Reach` does not look into containers."""
+        self._seen: set[int] = set()
 
-    def text(self) -> str:
-        """Raises _UnknownError."""
-        parts = [self._text_of([self._kind, type(self._kind)])]
-        walked = 0
-        while ahead := list(self._code.values())[walked:]:
-            walked += len(ahead)
-            reach = Reach(SentCode(self._kind), ahead)
-            parts += (each.__qualname__ + text_of_constant(each.__code__) for each in reach.functions)
-            parts += (self._text_of((key, x.value)) for key, x in reach.variables.items() if x.name != _BOOKKEEPING)
-        return repr(parts)
-
-    def _text_of(self, value: Any) -> str:
+    def text_of(self, value: Any) -> str:
         kind = type(value)
         self._room -= 1
         if self._room < 0:
@@ -97,7 +86,7 @@ class _Definition:
         if kind in SCALARS:
             return repr(value)
         if kind in (tuple, list, set, frozenset, dict):
-            items = list(map(self._text_of, value.items() if kind is dict else value))
+            items = list(map(self.text_of, value.items() if kind is dict else value))
             return f"{kind.__name__}({','.join(sorted(items) if kind in (set, frozenset) else items)})"
         if kind is ModuleType:
             return str(value.__name__)
@@ -105,17 +94,43 @@ class _Definition:
             return self._text_of_class(value)
         if issubclass(kind, Enum):
             return f"{self._text_of_class(kind)}.{value._name_}"
-        if value is UNBOUND or (kind not in (MethodType, partial) and functions_in(value)):
-            self._code[id(value)] = value
-            return repr([(each.__module__, each.__qualname__) for each in functions_in(value)])
+        if kind is FunctionType:
+            return self._text_of_function(value)
+        if kind not in (MethodType, partial) and (functions := functions_in(value)):
+            return kind.__name__ + self.text_of(functions)
         if kind.__module__.partition(".")[0] not in sys.stdlib_module_names:
             raise _UnknownError
         return repr(value)
 
     def _text_of_class(self, kind: Any) -> str:
-        names = [f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__]
-        if kind.__module__ != "__main__" or id(kind) in self._code:
-            return names[0]
-        self._code[id(kind)] = kind
-        members = [(name, each._value_) for name, each in kind.__members__.items()] if issubclass(kind, Enum) else []
-        return self._text_of((names, members, list(annotations_of(kind)), kind.__bases__))
+        name = f"{kind.__module__}.{kind.__qualname__}"
+        if kind.__module__ != "__main__" or id(kind) in self._seen:
+            return name
+        self._seen.add(id(kind))
+        members = {key: each._value_ for key, each in kind.__members__.items()} if issubclass(kind, Enum) else {}
+        attributes = {key: each for key, each in vars(kind).items() if functions_in(each) or not _is_internal(key)}
+        return name + self.text_of((type(kind), kind.__bases__, list(annotations_of(kind)), members, attributes))
+
+    def _text_of_function(self, function: FunctionType) -> str:
+        name = f"{function.__module__}.{function.__qualname__}"
+        if id(function) in self._seen:
+            return name
+        self._seen.add(id(function))
+        scope = function.__globals__
+        if scope.get("__name__") != "__main__":
+            return name + self.text_of(vars(function).get("__wrapped__"))
+        used = [_read(scope.get(key), step) for key, step in uses_of_globals(function) if not _is_internal(key)]
+        used += (each.space.get(key, None) for key, each in closure_of(function).items())
+        values = used, function.__defaults__, function.__kwdefaults__
+        return name + text_of_constant(function.__code__) + self.text_of(values)
+
+
+def _read(value: Any, step: tuple[bool, Any] | None) -> Any:
+    """Of a dict or the command line's options, only the part that some code names."""
+    if step is not None and type(value) is (dict if step[0] else loaded_attribute("argparse", "Namespace")):
+        return (value if step[0] else vars(value)).get(step[1], value)
+    return value
+
+
+def _is_internal(name: str) -> bool:
+    return name[0] == name[-1] == "_" or name == "_abc_impl"

@@ -15,7 +15,8 @@ import argparse, dataclasses, enum, logging, sys, typing
 from decimal import Decimal
 import ftray, msgspec
 
-ARGS = argparse.Namespace(factor=int(sys.argv[1]))
+ARGS = argparse.Namespace(factor=int(sys.argv[1]), separator=" ")
+number = name = ARGS.factor  # Only attributes have these names.
 log = logging.getLogger("billing")
 
 class Plan(enum.Enum):
@@ -30,7 +31,7 @@ class Meter:
     @property
     def label(self):
         log.debug("label")
-        return f"{self.plan.name} {self.number}"
+        return f"{self.plan.name}{ARGS.separator}{self.number}"
 
 class Day(typing.NamedTuple):
     number: int

@@ -71,6 +71,19 @@ def test_the_callers_context_prevails_over_an_import_and_an_earlier_task(tmp_pat
     assert ftray.get([*refs, remote_thirds.remote()]) == [None, "0.667", "0.667", DEFAULT]
 
 
+def test_a_worker_keeps_what_a_late_import_has_set_beside_the_callers_settings(tmp_path):
+    (tmp_path / "money.py").write_text("import decimal\ndecimal.getcontext().prec = 3")
+
+    @ftray.remote(runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}})
+    def priced():
+        __import__("money")
+        return thirds()
+
+    with localcontext(rounding=decimal.ROUND_DOWN):
+        assert [ftray.get(priced.remote()) for _ in range(3)] == ["0.666"] * 3
+    assert ftray.get(priced.remote()) == "0.667"
+
+
 class Plain:
     def thirds(self):
         return thirds()
