@@ -13,7 +13,7 @@ import msgspec
 from ftray.api.calls.actor_facts import HandleFacts
 from ftray.api.checkpoints.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
 from ftray.base import system
-from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
+from ftray.features.checkpoints.footprints.aftermath import Held, Terms
 from ftray.features.checkpoints.footprints.checks import FootprintChecks, has_uploads
 from ftray.features.checkpoints.footprints.contents import status_of
 from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status
@@ -119,9 +119,10 @@ class _Cluster:
         core = self._core
         return not core.runtime.endpoint or core.runtime.node_id.hex() in nodes_for(core, Site(("CPU",)))
 
-    def compared_aftermath(self) -> Aftermath:
-        found = checkpoints_of(self._core).requests.ask(_driver_of(self._core), "compare_aftermath", self._function)
-        return Aftermath() if found is None else msgspec.msgpack.decode(found, type=Aftermath)
+    def compare_shared(self, names: list[bytes]) -> Held:
+        requests = checkpoints_of(self._core).requests
+        found = requests.ask(_driver_of(self._core), "compare_aftermath", self._function, names)
+        return {} if found is None else msgspec.msgpack.decode(found, type=Held)
 
     def why_lost(self, actor: Actor) -> str:
         """Why a write to the actor may be missing now; empty if it is still there."""

@@ -79,7 +79,7 @@ class Bookkeeper:
         elif operation == "terms":
             self._find_terms(arguments[0], reply)
         elif operation == "compare_aftermath":
-            self._service.submit(lambda: msgspec.msgpack.encode(self.aftermaths.compare(arguments[0])), reply)
+            self._service.submit(lambda: msgspec.msgpack.encode(self.aftermaths.compare(*arguments)), reply)
         elif operation == "sleep":
             if self._service.store.was_empty() or (sleepers := self._sleepers.setdefault(arguments[0], [])) is None:
                 reply(b"")

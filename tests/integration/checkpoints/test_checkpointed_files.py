@@ -369,6 +369,75 @@ def test_one_edited_shard_reruns_its_own_calls_and_those_after_them(project):
     assert "reused 4 of 10" in run.log
 
 
+REFILLS = """
+    import contextlib, functools, sqlite3
+    @ftray.remote(checkpoint=True)
+    def fill(number):
+        with contextlib.closing(sqlite3.connect("v.db")) as database:
+            database.executescript(f"create table if not exists t (n); delete from t; insert into t values ({number})")
+    def number_in(database): return stamped(database.execute("select n from t").fetchall()[0][0])
+    @ftray.remote(checkpoint=True)
+    def read():
+        with contextlib.closing(sqlite3.connect("v.db")) as database:
+            return number_in(database)
+    @ftray.remote
+    class Reader:
+        def __init__(self):
+            self.database = sqlite3.connect("v.db")
+            self.database.executescript("create table if not exists t (n); insert into t values (0)")
+        @ftray.method(checkpoint=True)
+        def read(self): return number_in(self.database)
+    start()
+    reads = {}
+    for step in sys.argv[1]:
+        if step.isdigit():
+            ftray.get(fill.remote(step))
+        elif step == "A":
+            read = Reader.remote().read
+        else:
+            reads[step] = read.remote()
+            ftray.wait([reads[step]])
+    show(**reads)
+    if "crash" in sys.argv: os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("ending", ["", "crash"])
+def test_a_reader_between_two_updates_of_a_database_keeps_its_place(project, ending):
+    project.write({"job.py": REFILLS})
+    project.run("1a2b", ending)
+    run = project.run("1a2b", ending)
+    assert (run.values, run.ran) == ({"a": 1, "b": 2}, set())
+    assert project.run("12a").values == {"a": 2}
+
+
+def test_a_method_with_an_open_database_runs_again_after_another_functions_update(project):
+    project.write({"job.py": REFILLS})
+    project.run("1Aa2b")
+    assert project.run("1Aa3b").values["b"] == 3
+
+
+def test_a_kept_connection_to_a_database_with_a_log_reruns_only_after_a_change(project):
+    job = """
+        import functools, sqlite3
+        connection = functools.cache(lambda: sqlite3.connect("v.db"))
+        @ftray.remote(checkpoint=True)
+        def read(): return stamped(connection().execute("select sum(n) from t").fetchone()[0])
+        start()
+        show(total=read.remote())
+    """
+    project.write({"job.py": job})
+    with closing(sqlite3.connect(project.folder / "v.db")) as database:
+        database.executescript("pragma journal_mode=wal; create table t (n); insert into t values (1)")
+    project.run()
+    with closing(sqlite3.connect(project.folder / "v.db")) as database:
+        database.execute("select * from t").fetchall()
+    assert not project.run().ran
+    with closing(sqlite3.connect(project.folder / "v.db")) as database:
+        database.executescript("insert into t values (2)")
+        assert project.run().values == {"total": 3}
+
+
 def test_a_database_that_many_calls_update_is_written_again_only_if_it_is_not_as_their_job_has_left_it(project):
     job = """
         import contextlib, sqlite3

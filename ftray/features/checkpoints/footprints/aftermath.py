@@ -12,6 +12,8 @@ auxiliary record of each function. Until then that record says that the job was 
 | an updated file | if it is as that job has left it | unless this program has changed it |
 
 An updated file is excused only for the calls that the job has used. So a call runs again after a reverted edit.
+A call that has updated the file runs again once a call of another function has. One that has only read it would now
+see later updates too. So it is reused while the file is untouched, at the same *position*: after the same updates.
 """
 
 from __future__ import annotations
@@ -22,6 +24,9 @@ from xxhash import xxh3_64_intdigest
 from ftray.features.checkpoints.footprints.records import INPUTS, OUTPUTS, File, Footprint, Kind, Status
 from ftray.features.checkpoints.ledger import auxiliary_key
 
+Held = dict[bytes, bytes]
+"""The names of the shared files that still excuse their writers, each with its position if it is untouched."""
+
 
 class Shared(msgspec.Struct, array_like=True):
     """A file that calls have updated in place."""
@@ -29,7 +34,7 @@ class Shared(msgspec.Struct, array_like=True):
     file: File
     """As the job has left it. Its kind is `TESTED` if the job was interrupted, and `ABSENT` if the driver saw none."""
     keys: set[bytes] = set()
-    """The calls whose writes it has."""
+    """The calls whose writes it has, and for each that has read it afterwards, its key and position."""
     jobs: set[bytes] = set()
     """The interrupted jobs, all of whose calls count."""
 
@@ -56,12 +61,16 @@ class Terms(msgspec.Struct, array_like=True):
             return ""
         return unchecked(footprint.unchecked)
 
-    def excuses(self, key: bytes, footprint: Footprint, file: File, status: Status) -> bool:
-        """Whether a file of the call with this key may differ. The `shared` files must have been compared."""
+    def excuses(self, held: Held, key: bytes, footprint: Footprint, file: File, status: Status) -> bool:
+        """Whether a file of the call with this key may differ."""
         aftermath = self.aftermath
-        if file.kind in OUTPUTS and (shared := aftermath.shared.get(file.name)) is not None:
-            is_member = key in shared.keys or footprint.job in shared.jobs
-            return is_member and (status is Status.CHANGED or _is_journal(file, footprint))
+        if file.name in held:
+            shared = aftermath.shared[file.name]
+            if file.kind in OUTPUTS:
+                is_member = key in shared.keys or footprint.job in shared.jobs
+                return is_member and (status is Status.CHANGED or _is_journal(file, footprint))
+            if file.kind is Kind.INPUT and status is Status.CHANGED:
+                return bool(held[file.name]) and key + held[file.name] in shared.keys
         is_marked = aftermath.is_interrupted or mark_of(file) in aftermath.cleaned
         if status is Status.CHANGED:
             is_of_progress = not footprint.job and file.kind in (Kind.UPDATED, Kind.CREATED)

@@ -12,9 +12,10 @@ import time
 from collections.abc import Callable, Iterator
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from ftray.features.checkpoints.footprints import contents
-from ftray.features.checkpoints.footprints.aftermath import Aftermath, Shared, aftermath_key, mark_of
+from ftray.features.checkpoints.footprints.aftermath import Aftermath, Held, Shared, aftermath_key, mark_of
 from ftray.features.checkpoints.footprints.contents import SOME_FILE, state_of
 from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import INPUTS, OUTPUTS, File, Footprint, Kind, Status
@@ -24,7 +25,7 @@ from ftray.features.checkpoints.store import CheckpointStore
 FOLLOWED_MAX = 1_000_000
 """The most inputs, and the most outputs, that are followed for one function."""
 REWRITES_MAX = 64
-"""Beyond this many updated files and reused calls, a running job rewrites an aftermath only when that has doubled."""
+"""Beyond this many updated files and listed calls, a running job rewrites an aftermath only when that has doubled."""
 _CREATED = Kind.CREATED
 _CLEANABLE = frozenset((*INPUTS, Kind.LISTING, Kind.CREATED))
 
@@ -36,16 +37,17 @@ class _Account:
         self.stored = earlier
         self.marked_count = -1
         """The `count` when the running job has last stored an aftermath, or -1 before its first result."""
-        self.reused_count = 0
+        self.listed_count = 0
+        """The reused calls and the readers, which an interrupted job's aftermath must name."""
         self.inputs: dict[bytes, File] = {}
         self.writers: dict[bytes, list[bytes]] = {}
-        """The keys of the calls that have written each name."""
+        """The keys of the calls that have written each name, or have read it after an update."""
         self.updated: set[bytes] = set()
         """The names among them that some call has updated in place."""
 
     @property
     def count(self) -> int:
-        return len(self.updated) + self.reused_count if self.updated else 0
+        return len(self.updated) + self.listed_count if self.updated else 0
 
 
 class Aftermaths:
@@ -56,8 +58,10 @@ class Aftermaths:
         self._roots = roots
         self._accounts: dict[str, _Account] = {}
         self._updated: dict[bytes, File] = {}
-        self._rewritten: set[bytes] = set()
-        """The names that calls of this job have written. A function that is first called afterwards may read them."""
+        self._positions: dict[bytes, int] = {}
+        """By name: a hash of the set of calls that have updated it so far, whether they have run or not."""
+        self._rewritten: dict[bytes, str] = {}
+        """The names that calls of this job have written, each with their function, or "" if there are several."""
         self._appended: dict[tuple[str, bytes], list[File]] = {}
         """By function and name, those of reused calls."""
         self._held: set[File] = set()
@@ -77,44 +81,52 @@ class Aftermaths:
             self._accounts.setdefault(function, _Account(earlier))
         return self._accounts[function].earlier
 
-    def compare(self, function: str) -> Aftermath:
-        """Drops the shared files that have changed. Call it before any call of the function runs or is reused."""
+    def compare(self, function: str, names: list[bytes]) -> Held:
+        """Tells which of these shared files hold. Call it before any call of the function runs or is reused."""
         account = self._account(function)
         if not account.is_compared:
             shared = {name: each for name, each in account.earlier.shared.items() if self._holds(each.file)}
             account.earlier = msgspec.structs.replace(account.earlier, shared=shared)
             account.is_compared = True
-        return account.earlier
+        shared = account.earlier.shared
+        own = [name for name in names if name in shared and self._rewritten.get(name, function) == function]
+        untouched = {name for name in own if name not in self._rewritten and self._is_untouched(shared[name].file)}
+        return {name: self._position_of(name) if name in untouched else b"" for name in own}
+
+    def _position_of(self, name: bytes) -> bytes:
+        return self._positions.get(name, 0).to_bytes(8)
 
     def _holds(self, file: File) -> bool:
-        roots, _ = self._roots()
-        if file.name in self._rewritten:
-            return False
-        if file in self._held:
-            return True
-        if file.kind is not Kind.TESTED:
-            holds = contents.status_of(file, roots) is Status.SAME
-        else:
-            state = state_of(roots.path_of(file.name, file.root))
-            holds = state is not None and state.changed_ns / 1e9 < _program_start_s()
-        if holds:
+        if file.name not in self._rewritten and file not in self._held and self._is_untouched(file):
             self._held.add(file)
-        return holds
+        return file.name not in self._rewritten and file in self._held
+
+    def _is_untouched(self, file: File) -> bool:
+        roots, _ = self._roots()
+        if file.kind is not Kind.TESTED:
+            return contents.status_of(file, roots) is Status.SAME
+        state = state_of(roots.path_of(file.name, file.root))
+        return state is not None and state.changed_ns / 1e9 < _program_start_s()
 
     def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool = False) -> None:
         """Takes note of a call that is reused, or has run."""
         account = self._accounts.get(function) or self._account(function)
-        account.reused_count += not has_run
+        account.listed_count += not has_run
         for file in footprint.files:
             if file.kind in _CLEANABLE:
                 if len(account.inputs) < FOLLOWED_MAX:
                     account.inputs[file.name + b"/" if file.kind is _CREATED else file.name] = file
+                if file.kind is Kind.INPUT and file.name in self._updated:
+                    account.writers.setdefault(file.name, []).append(key + self._position_of(file.name))
+                    account.updated.add(file.name)
+                    account.listed_count += has_run
             elif file.kind is Kind.APPENDED and not has_run:
                 self._appended.setdefault((function, file.name), []).append(file)
             elif file.kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
                 account.writers.setdefault(file.name, []).append(key)
                 if file.kind is Kind.UPDATED:
                     self._updated.setdefault(file.name, file)
+                    self._positions[file.name] = self._positions.get(file.name, 0) ^ xxh3_64_intdigest(key)
                 for each in list(self._accounts.values()) if file.name in self._updated else ():
                     if file.name in each.writers:
                         each.updated.add(file.name)
@@ -122,7 +134,8 @@ class Aftermaths:
     def on_run(self, function: str, key: bytes, footprint: Footprint) -> list[tuple[str, Record]]:
         """Takes note of a call that has run. Returns the aftermaths to store before its result."""
         self.on_used(function, key, footprint, has_run=True)
-        self._rewritten.update(file.name for file in footprint.files if file.kind in OUTPUTS)
+        for name in (file.name for file in footprint.files if file.kind in OUTPUTS):
+            self._rewritten[name] = function if self._rewritten.get(name, function) == function else ""
         concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
         return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
 

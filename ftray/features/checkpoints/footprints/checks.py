@@ -5,8 +5,8 @@ task, it compares them itself. Other footprints, and those that seem to differ, 
 asks the GCS and the nodes.
 
 A verdict about a file is never kept, since a task of this job may write the file before the next call is looked up.
-Only the files that calls update in place are compared once, before the first of these calls (`aftermath.py`). Whatever
-goes wrong with a check, the calls run.
+The files that calls update in place are also compared before the first of these calls (`aftermath.py`). Whatever goes
+wrong with a check, the calls run.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Protocol
 import msgspec
 
 from ftray.base.wire.threads import NoThreadError, start_thread
-from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
+from ftray.features.checkpoints.footprints.aftermath import Held, Terms
 from ftray.features.checkpoints.footprints.contents import ANY_CONTENT, is_untouched, status_of
 from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import INPUTS, Actor, File, Footprint, Kind, Status, why_stale
@@ -38,7 +38,7 @@ class Cluster(Protocol):
 
     def why_lost(self, actor: Actor) -> str: ...
     def runs_tasks_here(self) -> bool: ...
-    def compared_aftermath(self) -> Aftermath: ...
+    def compare_shared(self, names: list[bytes]) -> Held: ...
     def statuses(self, site: Site, files: list[File]) -> dict[File, Status]: ...
 
 
@@ -119,7 +119,6 @@ class FootprintChecks:
         try:
             start_thread("ftray-footprints", check)
         except NoThreadError as error:
-            self.terms.aftermath = self.terms.aftermath if self.is_ready else Aftermath()
             self._handoff.post_locked(partial(self._finish, batch, [not_checked(error)] * len(batch)))
 
     def _finish(self, batch: _Waiting, verdicts: list[str]) -> None:
@@ -134,16 +133,15 @@ class FootprintChecks:
         """For each key and footprint, why it does not hold. Blocks. Call it without the lock."""
         terms = self.terms
         try:
-            if not self.is_ready:
-                terms.aftermath = Aftermath()
-                terms.aftermath = self._cluster.compared_aftermath()
+            shared = list({file.name for _, x in calls for file in x.files if file.name in terms.aftermath.shared})
+            held = self._cluster.compare_shared(shared) if shared or not self.is_ready else {}
             verdicts = [x.doubt or terms.why_untrusted(x) or self._why_lost(x.actors) for _, x in calls]
             with self._unwatched():
                 statuses = self._statuses([file for (_, x), why in zip(calls, verdicts) if not why for file in x.files])
             for _, footprint in calls if terms.aftermath.is_interrupted else ():
                 self._note_missing_input(footprint, statuses)
             return [
-                why or why_stale(footprint.files, statuses, partial(terms.excuses, key, footprint))
+                why or why_stale(footprint.files, statuses, partial(terms.excuses, held, key, footprint))
                 for (key, footprint), why in zip(calls, verdicts)
             ]
         except Exception as error:

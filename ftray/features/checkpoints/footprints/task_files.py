@@ -51,6 +51,7 @@ from ftray.features.checkpoints.footprints.records import (
 )
 
 NAME_BYTES_MAX = 256
+_OF_CONNECTIONS = b"-shm", b"-wal"
 _REPLACING = WRITE | MOVE
 _WRITING = _REPLACING | UPDATE | APPEND
 
@@ -200,6 +201,8 @@ class TaskFiles:
                 continue
             if path.startswith(self._roots.downloads):
                 files[path] = list(self._download(use))
+            elif path.endswith(_OF_CONNECTIONS) and (idle := self._of_idle_connection(use)) is not None:
+                files[path] = idle
             elif use.operations & _WRITING and (left := self._as_left(use, has_ended)) is not None:
                 files[path] = left
                 written.append(self._roots.name_of(path, use.directory)[0])
@@ -221,6 +224,14 @@ class TaskFiles:
         if use.operations & (READ | _REPLACING) and (state := state_of(use.path)) is not None and state.is_file:
             if use.operations & READ or 0 < state.size <= NAME_BYTES_MAX:
                 yield self._with_content(Kind.CACHED, use, state)
+
+    def _of_idle_connection(self, use: _Use) -> list[File] | None:
+        """SQLite keeps an index and a log beside a database while it is open. Only entries in the log are data."""
+        if use.path[:-4] not in self.uses or (state := state_of(use.path)) is None:
+            return None
+        if use.path.endswith(b"-shm"):
+            return []
+        return None if state.size else [self._with_content(Kind.CACHED, use, state)]
 
     def _as_found(self, use: _Use) -> Iterator[File]:
         path, before, operations = use.path, use.before, use.operations

@@ -42,7 +42,8 @@ def why_stale(task, aftermath=None):
     footprint = records.decode(records.encode(records.for_record([footprint], b"job")))
     statuses = {file: contents.status_of(file, Roots(os.getcwd())) for file in footprint.files}
     terms = Terms(aftermath=aftermath or Aftermath())
-    return records.why_stale(footprint.files, statuses, lambda *found: terms.excuses(b"key", footprint, *found))
+    held = dict.fromkeys(terms.aftermath.shared, b"")
+    return records.why_stale(footprint.files, statuses, lambda *found: terms.excuses(held, b"key", footprint, *found))
 
 
 def test_an_edit_within_one_tick_of_the_clock_is_noticed(monkeypatch):
