@@ -411,6 +411,30 @@ def test_a_reader_between_two_updates_of_a_database_keeps_its_place(project, end
     assert project.run("12a").values == {"a": 2}
 
 
+def test_later_updates_of_a_database_are_repeated_after_a_corrected_one(project):
+    job = """
+        import contextlib, sqlite3
+        @ftray.remote(checkpoint=True)
+        def load(name):
+            with contextlib.closing(sqlite3.connect("v.db")) as database, database:
+                database.execute("create table if not exists t (item primary key, price)")
+                database.executemany("insert or replace into t values (?, ?)", map(str.split, open(name)))
+            return stamped(None)
+        start()
+        loads = {}
+        for name in "abc":
+            ftray.wait([loads.setdefault(name, load.remote(name))])
+        show(**loads)
+    """
+    project.write({"job.py": job, "a": "salt 1", "b": "tea 1\nmilk 1", "c": "tea 2"})
+    project.run()
+    project.write({"b": "tea 1\nmilk 3"})
+    assert project.run().ran == {"b", "c"}
+    assert not project.run().ran
+    with closing(sqlite3.connect(project.folder / "v.db")) as database:
+        assert dict(database.execute("select * from t")) == {"salt": "1", "tea": "2", "milk": "3"}
+
+
 def test_a_method_with_an_open_database_runs_again_after_another_functions_update(project):
     project.write({"job.py": REFILLS})
     project.run("1Aa2b")

@@ -12,8 +12,9 @@ auxiliary record of each function. Until then that record says that the job was 
 | an updated file | if it is as that job has left it | unless this program has changed it |
 
 An updated file is excused only for the calls that the job has used. So a call runs again after a reverted edit.
-A call that has updated the file runs again once a call of another function has. One that has only read it would now
-see later updates too. So it is reused while the file is untouched, at the same *position*: after the same updates.
+A call that has updated the file runs again once a call of another function has, or an earlier call has run again, which
+may have overwritten it. One that has only read the file would now see later updates too. So it is reused while the file
+is untouched, at the same *position*: after the same updates.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class Aftermaths:
         self._positions: dict[bytes, int] = {}
         """By name: a hash of the set of calls that have updated it so far, whether they have run or not."""
         self._rewritten: dict[bytes, str] = {}
-        """The names that calls of this job have written, each with their function, or "" if there are several."""
+        """The names that calls of this job have written, each with the function that may still reuse its updates."""
         self._appended: dict[tuple[str, bytes], list[File]] = {}
         """By function and name, those of reused calls."""
         self._held: set[File] = set()
@@ -134,8 +134,11 @@ class Aftermaths:
     def on_run(self, function: str, key: bytes, footprint: Footprint) -> list[tuple[str, Record]]:
         """Takes note of a call that has run. Returns the aftermaths to store before its result."""
         self.on_used(function, key, footprint, has_run=True)
+        earlier = self._account(function).earlier.shared
         for name in (file.name for file in footprint.files if file.kind in OUTPUTS):
-            self._rewritten[name] = function if self._rewritten.get(name, function) == function else ""
+            is_correction = name in earlier and key in earlier[name].keys
+            is_alone = not is_correction and self._rewritten.get(name, function) == function
+            self._rewritten[name] = function if is_alone else ""
         concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
         return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
 
