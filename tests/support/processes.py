@@ -171,6 +171,10 @@ def session_leftovers(session_dir: str | Path) -> list[str]:
     return [name for name in ("node.json", "token", "sockets", "gcs", "spill") if Path(session_dir, name).exists()]
 
 
+IGNORES_LOADER_WARNING = "ignore:Module globals is missing a __spec__.loader"
+"""Python 3.15.1 warns so for each traceback through the main module of a child of `multiprocessing`."""
+
+
 class Driver:
     """A Python program in a process of its own that uses ftray; its output goes to files that can be looked at."""
 
@@ -178,7 +182,7 @@ class Driver:
         self,
         code: str,
         env: dict[str, str] | None = None,
-        flags: tuple[str, ...] = ("-W", "error"),
+        flags: tuple[str, ...] = ("-W", "error", "-W", IGNORES_LOADER_WARNING),
         under: Sequence[str] = (),
     ) -> None:
         """`under` is what is put before its command: one that changes its surroundings, and becomes it."""
