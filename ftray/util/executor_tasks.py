@@ -204,7 +204,7 @@ class Engine(CallEngine[Call]):
         self.one_by_one = (max_workers == 1 and self.turns is None) or core.runtime.config.pipeline_depth_max == 1
         self.refused: list[Call] = []
         """Calls to dispatch again, the next one last. They count as running only for their futures."""
-        self.abandoned = False
+        self.abandoned = self.kills = False
         self.remotes: list[RemoteFunction[Any]] = [
             _remote(core, each, options) if self.turns is None else RemoteFunction(in_turn(each), options)
             for each in in_worker
@@ -326,6 +326,9 @@ class Engine(CallEngine[Call]):
         taken.cost_us = AHEAD_US if self.one_by_one else target.cost_us(self.core.round_trip_us)
         with self.lock:
             self.load_us += taken.cost_us
+            self.in_flight[ref._id] = taken, ref
+        if self.abandoned:  # `stop_calls` has come while the call was pickled.
+            cancel(ref, force=self.kills)
         return ref
 
     def arguments(self, taken: Call, target: Target) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -464,10 +467,11 @@ class Engine(CallEngine[Call]):
 
     def stop_calls(self, force: bool) -> None:
         """Cancels the queued calls, and interrupts or with `force` kills the running ones."""
+        self.kills = force
         self.abandoned = True  # A call that its worker refuses is not dispatched again.
         self.close(cancel_futures=True)
-        for ref in self.refs_in_flight():
-            cancel(ref, force=force)
+        if refs := self.refs_in_flight():
+            cancel(refs[::-1], force=force)  # The newest come first, so that none starts on a worker that is freed.
 
     def refs_in_flight(self) -> list[ObjectRef[Any]]:
         """Returns the references of the calls in flight."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from support import clients
+from support.processes import entries_left, wait_for_none
 
 import ftray
 
@@ -20,4 +22,6 @@ def workers(request, session):
     """Runs a test with each kind, and gives its name."""
     if request.param == "cluster":
         request.getfixturevalue("cluster_workers")
+    elif not clients.REPLACES_SESSIONS:
+        wait_for_none(entries_left, what="references of earlier tests, which would select cluster workers")
     return request.param

@@ -109,6 +109,18 @@ def test_workers_can_be_told_to_stop(tmp_path: Path) -> None:
         executor.shutdown()
 
 
+@pytest.mark.usefixtures("cluster_workers")
+def test_a_call_that_is_being_sent_is_stopped_too(tmp_path: Path) -> None:
+    class StopsWhilePickled:
+        def __reduce__(self):
+            executor.terminate_workers()
+            return Path, (tmp_path / "never",)
+
+    with FtrayExecutor(2) as executor:
+        future = executor.submit(touch_and_wait, tmp_path / "begun", StopsWhilePickled())
+        assert isinstance(future.exception(), ftray.exceptions.TaskCancelledError)
+
+
 def test_an_import_is_not_cut_short(tmp_path: Path) -> None:
     """A worker whose numpy was half imported when its call was cancelled would fail all later calls that need it."""
     (tmp_path / "slow_module.py").write_text(

@@ -18,7 +18,7 @@ from xxhash import xxh3_128_digest
 from ftray.base import system
 from ftray.cli import confirmation, main
 from ftray.exceptions import CheckpointError
-from ftray.features.checkpoints import backlog, deadlines, formats, log_index, merging
+from ftray.features.checkpoints import backlog, formats, log_index, merging
 from ftray.features.checkpoints.catalog import delete_checkpoints, list_checkpoints
 from ftray.features.checkpoints.formats import Large, Record
 from ftray.features.checkpoints.locations import open_storage
@@ -245,8 +245,9 @@ def test_a_job_merges_its_logs_while_it_runs_and_at_its_end(job, keeps_files):
         store._merge(at_end=False)
     for reads_max in (2 + 5, 1):
         later = FakeBucket(dict(bucket.files))
+        later.concurrency = 1  # While the read of a merged log is slow, other threads would read its parts.
         assert found(job(later), *numbers) == [b"v"] * len(numbers)
-        assert later.requests["read"] <= reads_max + (reads_max > 1 and keeps_files) * deadlines.WINDOW
+        assert later.requests["read"] <= reads_max + (reads_max > 1 and keeps_files)
         store.finish()
     assert (bucket.requests["read"], len(bucket.logs())) == (0, len(numbers) + 3 if keeps_files else 1)
     assert list_checkpoints(bucket)["results"] == len(numbers)
