@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 STOP_TIMEOUT_S = 11.0
 """Longer than the exit of workers may take (`raylet/workers/fork_server.py`)."""
+EXIT_POLL_S = 0.001
+"""`Popen.wait` with a timeout doubles its pauses, which would double the time of a stop."""
 STDERR_TAIL_BYTES = 8192
 PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""
@@ -160,11 +162,11 @@ class NodeProcess:
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Waits for a stopping node to exit, and kills it on timeout."""
-        try:
-            self.process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            self.process.wait()
+        deadline = clocks.monotonic() + timeout_s
+        while self.process.poll() is None and clocks.monotonic() < deadline:
+            clocks.sleep(EXIT_POLL_S)
+        self.process.kill()
+        self.process.wait()
         self._detach()
 
     def detach(self) -> None:
