@@ -287,7 +287,8 @@ def test_up_repairs_a_wrong_address_and_the_tunnel_outlasts_its_host() -> None:
 
         team.hosts["a"].power_off()
         rows = json.loads(team.connected(*FTRAY, "heads", "list", "--json"))["heads"]
-        assert [row["role"] == "away" for row in rows] == [True, False, False]
+        answering = sorted(row["endpoint"] for row in rows if row["role"] != "away")
+        assert (len(rows), answering) == (3, ["tcp:b:6380", "tcp:c:6380"])
         team.connected(*FTRAY, "heads", "backup", "/tmp/backup")
         team.boot("a")
         team.up()
