@@ -104,7 +104,7 @@ DEFECTS = [
     Planted("buffers_of_dead_workers_are_kept", "memory", WORKERS),
     Planted("a_handler_raises", "logs", WORKERS),
     Planted("deaths_are_acted_on_late", "recovery", (FOLDER / "workers.toml").read_text()),
-    Planted("the_example_job_has_no_keys", "results", (FOLDER / "surviving.toml").read_text()),
+    Planted("the_example_job_adds_twice", "results", (FOLDER / "surviving.toml").read_text()),
 ]  # fmt: skip
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -34,13 +33,14 @@ def journals_are_not_written(_: str) -> None:
     _patch(OsFiles, "pwrite", pwrite)
 
 
-def the_example_job_has_no_keys(_: str) -> None:
-    """The workload `job` submits its program without the idempotency keys."""
+def the_example_job_adds_twice(_: str) -> None:
+    """The workload `job` submits its program with a method that is declared idempotent, but is not."""
     from ftray.chaos.workloads import count_hits, job
 
     def make(context: Any) -> Any:
-        path = Path(context.file_of("without_keys.py"))
-        path.write_text(re.sub(r"\.options\(idempotency_key=.*\)", "", Path(count_hits.__file__).read_text()))
+        path = Path(context.file_of("adds_twice.py"))
+        before, after = Path(count_hits.__file__).read_text().split("    def add(")
+        path.write_text(f"{before}    @ftray.method(idempotent=True)\n    def add({after}")
         return job.SubmittedJob(context, str(path))
 
     _patch(job, "make", make)
