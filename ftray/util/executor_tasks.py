@@ -324,12 +324,15 @@ class Engine(CallEngine[Call]):
         if taken.ticket <= 0:  # The task now holds the user's objects.
             taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
         taken.cost_us = AHEAD_US if self.one_by_one else target.cost_us(self.core.round_trip_us)
+        self._on_sent(taken, ref)
+        return ref
+
+    def _on_sent(self, taken: Call, ref: ObjectRef[Any]) -> None:
         with self.lock:
             self.load_us += taken.cost_us
             self.in_flight[ref._id] = taken, ref
         if self.abandoned:  # `stop_calls` has come while the call was pickled.
             cancel(ref, force=self.kills)
-        return ref
 
     def arguments(self, taken: Call, target: Target) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Returns the arguments of a call's task."""
