@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 
 def in_driver() -> list[str]:

@@ -46,7 +46,7 @@ from ftray.util.queue import Full  #? relays
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
 from ftray.driver import job_outcome  #? purchases
-from ftray.features.core import get_core  #? core
+from ftray.features.current_core import get_core  #? core
 
 report = Reporter()  # records each run, and returns its attempt number
 """

@@ -22,7 +22,7 @@ from ftray.base.config import Config
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 from .base import Workload, WorkloadContext, WrongResultError
 from .fault_log import FaultLog, LoggedFault

@@ -52,7 +52,6 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
-from ftray.features.core import Core
 from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
@@ -66,6 +65,7 @@ from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 if TYPE_CHECKING:
     from ftray.api.calls.typed import F
     from ftray.api.graphs import ClassNode
+    from ftray.features.core import Core
 
 HELD_WAIT_S = 1.0
 

@@ -20,7 +20,7 @@ from ftray.api.generators import generator_result
 from ftray.base import system
 from ftray.base.ids import INDEX0, ActorID, return_ids, task_id_of
 from ftray.exceptions import UsageValueError
-from ftray.features.core import Core, get_core, process
+from ftray.features.current_core import get_core, process
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.tasks.actor_calls import REFUSING, ActorCalls
@@ -28,6 +28,7 @@ from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import References, Several
+    from ftray.features.core import Core
 
 Prepare = Callable[..., Callable[[ActorCalls, TaskRecord, bytes], None] | None]
 """Sees each call of an actor with checkpointed methods, and may return what submits it (`checkpoints/methods.py`)."""

@@ -11,7 +11,7 @@ from typing import Any
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.generators import ObjectRefGenerator
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 
 Cancellable = ObjectRef[Any] | ObjectRefGenerator[Any]

@@ -30,7 +30,8 @@ from ftray.base.ids import (
 from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.base.wire.queries import NamedQuery, NodeQuery
 from ftray.exceptions import FtrayError, also
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.owner.shell.gcs_queries import node_rows

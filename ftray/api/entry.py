@@ -11,15 +11,18 @@ during interpreter shutdown, which would leak a node. Queries such as `nodes` us
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
 from ftray.exceptions import NotInitializedError
-from ftray.features import core as core_module
-from ftray.features.core import Core, process
+from ftray.features.current_core import get_core as existing_core
+from ftray.features.current_core import process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime import fork_guard
 from ftray.owner.shell.runtime.context import pool_worker
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 OWN_THREADS = "ftray-"
 """Name prefix of the runtime's own threads."""
@@ -40,7 +43,7 @@ def get_core(given: Any = None) -> Core:
 
 def running_core() -> Core:
     """Returns this process's core. Raises NotInitializedError if no session is running."""
-    core: Core = core_module.get_core() if pool_worker.join is None else pool_worker.join()
+    core: Core = existing_core() if pool_worker.join is None else pool_worker.join()
     core.runtime.cluster_used = True
     return core
 
@@ -49,7 +52,7 @@ def _begin(given: Any) -> Core:
     if pool_worker.join is not None:
         return running_core()
     for each in given if isinstance(given, list | tuple) else (given,):
-        if isinstance(getattr(each, "_core", None), Core) or isinstance(each, ObjectRef):
+        if isinstance(getattr(each, "_ftray_completion_ref", each), ObjectRef):  # A generator has that attribute.
             return running_core()  # raises NotInitializedError
     if fork_guard.forked:
         raise NotInitializedError(

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ftray.base import system
 from ftray.base.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id
 from ftray.base.wire.messages import DYNAMIC
-from ftray.features.core import Core
 from ftray.owner.shell.objects.dynamic_results import DynamicObjectRefGenerator as DynamicObjectRefGenerator
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 from ftray.owner.shell.runtime.coroutines import waker
 from ftray.owner.shell.runtime.waiting import Waiter, wait_lock
 
 if TYPE_CHECKING:
+    from ftray.features.core import Core
     from ftray.owner.tasks.streams import StreamRecord
 
 log = logging.getLogger("ftray.worker")

@@ -385,7 +385,7 @@ def _current_core() -> Core | None:
     context = sys.modules.get("ftray.owner.shell.runtime.context")
     if context is not None and context.pool_worker.join is not None:
         context.pool_worker.join()
-    core_module = sys.modules.get("ftray.features.core")
+    core_module = sys.modules.get("ftray.features.current_core")
     return None if core_module is None else core_module.core_or_none()
 
 
@@ -445,7 +445,7 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, tb: Tracebac
 def auto_init() -> Core:
     """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
     from ftray.exceptions import LocalRayletDiedError
-    from ftray.features.core import core_or_none, get_core
+    from ftray.features.current_core import core_or_none, get_core
 
     with _session_lock:
         if core_or_none() is None:
@@ -462,7 +462,7 @@ def current_session() -> Session | None:
     if not is_initialized():
         return None
     from ftray.base.wire.process_endpoints import parse_process_endpoint
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     core = get_core()
     socket = parse_process_endpoint(core.runtime.endpoint).socket.partition(":")[2]

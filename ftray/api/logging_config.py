@@ -15,7 +15,7 @@ from typing import Any
 from ftray.api.job_config import with_variable
 from ftray.driver.init_types import warn_ignored
 from ftray.exceptions import UsageValueError
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.runtime_env import HOOKS_VARIABLE
 
 VARIABLE = "FTRAY_LOGGING_CONFIG"

@@ -23,7 +23,8 @@ from ftray.base.wire.threads import start_thread
 from ftray.driver.project_sending import project_has_grown
 from ftray.driver.unfinished_work import describe
 from ftray.exceptions import FtrayError
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none
 from ftray.owner.shell.submission.lost_work import name_of
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import QUEUED, SENT

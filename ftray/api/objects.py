@@ -16,7 +16,7 @@ from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, 
 from ftray.base.serialization.codec import as_cached, serialize
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.features.core import process
+from ftray.features.current_core import process
 from ftray.owner.shell.objects.refs import ObjectRef as ObjectRef
 from ftray.owner.shell.objects.refs import check_current
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling, deliver_signals

@@ -7,7 +7,7 @@ Role: the API; the GCS and the nodes do the rest. `ready` and `wait` use the gro
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
@@ -26,7 +26,6 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
-from ftray.features.core import Core
 from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
@@ -34,6 +33,9 @@ from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.raylet.scheduling.resources import MEMORY, ResourceSet, whole_bytes
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 

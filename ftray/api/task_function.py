@@ -32,7 +32,7 @@ from ftray.base.wire.ancestry import in_cleanup
 from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, with_surroundings
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError
-from ftray.features.core import Core, process
+from ftray.features.current_core import process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from ftray.api.calls.typed import P, References, Several
     from ftray.api.checkpoints.functions import Submitter
     from ftray.api.graphs import FunctionNode
+    from ftray.features.core import Core
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class"))
 """Attributes of a remote function that are set late."""

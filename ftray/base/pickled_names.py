@@ -33,7 +33,7 @@ PICKLED_AS = {
     "ftray.operations.jobs.client": "ftray.jobs.client",
     "ftray.operations.jobs.details": "ftray.jobs.details",
     "ftray.owner.references.objects": "ftray.ownership.objects",
-    "ftray.features.core": "ftray.worker.core",
+    "ftray.features.current_core": "ftray.worker.core",
     "ftray.owner.shell.objects.dynamic_results": "ftray.worker.streams",
     "ftray.owner.shell.objects.refs": "ftray.worker.refs",
     "ftray.owner.shell.rpc.function_table": "ftray.worker.exports",

@@ -46,7 +46,7 @@ def install() -> None:
             _refuse_imported_ray()
             finder.install()
         os.environ.update(child_variables(os.environ))
-    if "ftray.features.core" in sys.modules:
+    if "ftray.features.current_core" in sys.modules:
         from ftray.compat.setup_hooks import extend_running_job
 
         extend_running_job()

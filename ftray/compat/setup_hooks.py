@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 import os
 
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
 
 

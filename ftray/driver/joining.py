@@ -41,7 +41,7 @@ from ftray.exceptions import (
     LocalRayletDiedError,
     TlsError,
 )
-from ftray.features import core as core_module
+from ftray.features import current_core
 from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core
 from ftray.owner.shell.objects.error_reports import RAY_VARIABLE
@@ -141,7 +141,7 @@ def join(
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     try:
         core.objects.attach(_arena(core, registered.arena_bytes, timeout_s))
-        core_module.set_core(core)
+        current_core.set_core(core)
         if trace is not None:
             from ftray.features.tracing import Tracer
 
@@ -274,7 +274,7 @@ def _with_variables(runtime_env: Mapping[str, Any] | None, names: tuple[str, ...
 def leave(core: Core, node_ends: bool = True, failure: BaseException | None = None) -> None:
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available. `failure` is what has ended the program."""
-    core_module.set_core(None)
+    current_core.set_core(None)
     if core.checkpoints is not None:
         is_finished = failure is None and sys.exception() is None and not core.runtime.closed
         core.checkpoints.close(is_finished)

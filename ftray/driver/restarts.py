@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,11 +22,13 @@ from ftray.base import system
 from ftray.base.ids import content_hash
 from ftray.base.wire.ancestry import Series
 from ftray.exceptions import FtrayError
-from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut, KillActor, KvDelete, KvPut, RemoveGroup
 from ftray.gcs.state.namespaces import CHECKPOINT_SERIES, JOB_RESTARTS, REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code, GroupRecord
 from ftray.owner.shell.gcs_queries import ask_gcs
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 log = logging.getLogger("ftray.worker")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from ftray.api.entry import running_core
 from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageTypeError
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import USER_KEYS
 from ftray.gcs.state.tables import Code

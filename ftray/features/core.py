@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ftray.base import system
 from ftray.base.ids import TASK_ID_BYTES
-from ftray.base.pickled_names import stable_name
 from ftray.base.wire.ancestry import Series
 from ftray.base.wire.messages import PeerHello
 from ftray.exceptions import LocalRayletDiedError
 from ftray.features.consumers import Consumers
+from ftray.features.current_core import set_core
 from ftray.features.durable.caller.calls_to_parked import CallsToParked
 from ftray.features.durable.caller.keeping import DurableBorrowers
 from ftray.features.durable.caller.receipts import Receipts
@@ -28,7 +27,7 @@ from ftray.owner.shell.owner import Owner, Parts
 from ftray.owner.shell.rpc.function_table import is_internal_code
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 from ftray.owner.shell.rpc.raylet_client import LogSink, TraceSink
-from ftray.owner.shell.runtime.state import Runtime, current, not_initialized
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.records import TaskRecord
 
 if TYPE_CHECKING:
@@ -158,29 +157,3 @@ class Core(Owner):
     def stop_loop(self) -> None:
         self.progress_holder.close()
         super().stop_loop()
-
-
-class _Process:
-    def __init__(self) -> None:
-        self.core: Core | None = None
-
-
-process = system.process_local(_Process)
-
-
-def set_core(core: Core | None) -> None:
-    process.core = core
-    current.runtime = core.runtime if core is not None else None
-
-
-@stable_name
-def get_core() -> Core:
-    """This process's core. Raises NotInitializedError."""
-    core = process.core
-    if core is None:
-        raise not_initialized()
-    return core
-
-
-def core_or_none() -> Core | None:
-    return process.core

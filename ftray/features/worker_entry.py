@@ -14,7 +14,8 @@ from functools import partial
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation, BecomeSuccessor, ExitWorker
 from ftray.features.cluster_core import ClusterCore
-from ftray.features.core import Core, set_core
+from ftray.features.core import Core
+from ftray.features.current_core import set_core
 from ftray.features.durable.caller.keeping import KeptReferences
 from ftray.features.succession.worker.crashed_callers import CrashedCallers
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS

@@ -15,7 +15,7 @@ from typing import Any
 from ftray.api.actor import method
 from ftray.api.context import get_runtime_context
 from ftray.exceptions import ActorExit
-from ftray.features.core import core_or_none, get_core
+from ftray.features.current_core import core_or_none, get_core
 from ftray.features.durable.log.blocked import Block, Expire
 from ftray.owner.shell.objects.refs import unreported
 from ftray.util.queue_consumers import ConsumerWatch, report

@@ -48,7 +48,8 @@ from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.base.wire.threads import start_thread
 from ftray.driver.packaging import portable
 from ftray.exceptions import FtrayError, TaskCancelledError, TaskError, WorkerCrashedError
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none
 from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef

@@ -16,7 +16,8 @@ from ftray.base import system
 from ftray.base.serialization.by_value import received_definition, share_globals
 from ftray.base.wire.messages import ExitWorker
 from ftray.base.wire.peer_messages import PeerQuery
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.runtime_env import decode, encode
 

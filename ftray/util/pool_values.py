@@ -25,7 +25,8 @@ from ftray.base.serialization.codec import SMALL_ITEMS_MAX, deserialize, seriali
 from ftray.base.serialization.pickler import is_ndarray, reduce_array
 from ftray.base.serialization.reductions import SCALARS, Call, WithReducer
 from ftray.exceptions import SerializationError
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.objects.refs import ObjectRef
 
 MAPPED_BYTES_MIN = 64 * 1024

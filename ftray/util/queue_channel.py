@@ -36,7 +36,8 @@ from ftray.base.portability.platforms import READABLE
 from ftray.base.serialization.codec import deserialize, serialize
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import FtrayError, SerializationError
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none
 from ftray.owner.tasks.actor_calls import ALIVE
 from ftray.util.queue_consumers import this_consumer
 from ftray.util.queue_contents import Consumer, Mark

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.queue_contents import Consumer, Failure
 
 log = logging.getLogger("ftray.util")

@@ -19,7 +19,7 @@ from support.processes import check_drained, held, wait_for_none
 import ftray
 from ftray.base.wire.endpoints import split_address
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 VARIABLE = "TESTS_THROUGH_CLIENT"
 REPLACES_SESSIONS = VARIABLE in os.environ

@@ -285,7 +285,7 @@ def run_driver(
 
 def entries_left() -> dict[str, Any]:
     """References that this process's table still has (those pickled out of band are pinned for good, and left out)."""
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
     from property_tests.validators.references import held_entries
 
     core = get_core()
@@ -299,7 +299,7 @@ def entries_left() -> dict[str, Any]:
 def held() -> dict[str, Any]:
     """All that this driver and its node's store hold: empty once a program has dropped everything."""
     from ftray.api.context import ask_raylet
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     entries = entries_left()
     core = get_core()
@@ -315,7 +315,7 @@ def held() -> dict[str, Any]:
 
 def pushed(ref: Any) -> tuple[Any, Any] | None:
     """The lease on which the task of a reference is in flight, and the task's record."""
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     core = get_core()
     task = core.submitter.table.find(ref.binary()[:16])

@@ -7,16 +7,20 @@ object still belongs to its creator, or the creator's successor, which ends it w
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from ftray.base.ids import return_id
 from ftray.base.wire.messages import ActorCreation
-from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut, RegisterActor
 from ftray.gcs.state.namespaces import SOLE_PARENTS
 from ftray.gcs.state.tables import Table
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.waiting import Answer, Callback
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 
 def have_adopted(core: Core, parent_id: bytes, creation: ActorCreation, register: RegisterActor) -> RegisterActor:

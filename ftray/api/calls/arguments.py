@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from io import BytesIO
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -25,11 +25,13 @@ from ftray.base import system
 from ftray.base.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
 from ftray.base.serialization.pickler import ValuePickler, noting_pinned
 from ftray.base.wire.user_signals import deferred
-from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 from ftray.owner.shell.objects.waste_hints import STEP_MIN_S, Argument
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling
 from ftray.owner.tasks.records import FunctionInfo
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 Packed = tuple[bytes, tuple[tuple[int | str, bytes], ...], tuple[bytes, ...], list[Any]]
 NOTHING: Packed = (b"", (), (), [])

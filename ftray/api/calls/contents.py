@@ -26,7 +26,7 @@ from ftray.base import system
 from ftray.base.serialization.digest_pickler import facts_of
 from ftray.base.serialization.pickler import ValuePickler, context
 from ftray.base.wire.user_signals import raised_by_handler
-from ftray.features.core import process
+from ftray.features.current_core import process
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 

@@ -7,13 +7,16 @@ and `put` waits for them.
 from __future__ import annotations
 
 import logging
+from typing import TYPE_CHECKING
 
 from ftray.base import system
 from ftray.base.wire.placement import SCALE_DOWN, is_driver_node
 from ftray.exceptions import CopiesUnavailableError
-from ftray.features.core import Core
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.owner.shell.gcs_queries import ask_gcs
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 POLL_S = 0.02
 POLLS_MAX = 250

@@ -6,7 +6,7 @@ Role: checks and translation. It runs once per option set, on a function's first
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.api.calls.options import check_text, resource_needs
 from ftray.api.strategies import (
@@ -19,9 +19,12 @@ from ftray.api.strategies import (
 from ftray.base.ids import BUNDLE, GROUP_ID_BYTES, group_resource
 from ftray.base.wire.placement import SPILLS, Where, is_driver_node, labels_of
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.features.core import Core, core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.owner.shell.gcs_queries import node_rows
 from ftray.owner.shell.runtime.state import current
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 PLACE = 0.001
 """The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import cache
 from io import BytesIO
 from types import FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.api.calls.arguments import serialize_code, serialize_watched
 from ftray.api.calls.redefinitions import Variable, Watch, is_plain_record, keys_of, watch_of
@@ -29,11 +29,13 @@ from ftray.base.serialization.codec import attempt, serialize_function
 from ftray.base.serialization.pickler import ValuePickler
 from ftray.base.serialization.reached_code import UNBOUND
 from ftray.exceptions import SerializationError
-from ftray.features.core import Core
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.records import FunctionInfo
 from ftray.worker.execution.variables import with_holders
+
+if TYPE_CHECKING:
+    from ftray.features.core import Core
 
 PIECE_BYTES_MAX = 4 << 10
 """A larger piece is an object of its own, which a worker fetches once."""

@@ -35,7 +35,8 @@ from ftray.features.checkpoints.session import checkpoints_of
 from ftray.features.checkpoints.sources import Modules
 from ftray.features.checkpoints.tally import changed
 from ftray.features.checkpoints.watching import ACTOR
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
 from ftray.owner.shell.gcs_queries import ask_gcs, node_rows

@@ -20,7 +20,8 @@ from ftray.features.checkpoints.footprints.records import Actor, File, Footprint
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.requests import Address
 from ftray.features.checkpoints.session import checkpoints_of
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.namespaces import ACTOR_RESTORES
 from ftray.gcs.state.tables import ActorState
 from ftray.owner.shell.gcs_queries import ask_gcs

@@ -48,7 +48,8 @@ from ftray.features.checkpoints.keys import NO_SCOPE, placeholders
 from ftray.features.checkpoints.reporter import Source
 from ftray.features.checkpoints.requests import Job
 from ftray.features.checkpoints.session import checkpoints_of
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer
 from ftray.owner.tasks.actor_calls import ActorCalls

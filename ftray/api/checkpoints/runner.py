@@ -37,7 +37,8 @@ from ftray.features.checkpoints.requests import Address, Job
 from ftray.features.checkpoints.session import Checkpoints, checkpoints_of, untimed
 from ftray.features.checkpoints.stubs import Stub
 from ftray.features.checkpoints.watching import Note
-from ftray.features.core import Core, core_or_none, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none, get_core
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.coroutines import must_await
 from ftray.owner.shell.runtime.interrupts import interruptible

@@ -17,7 +17,7 @@ from ftray.chaos.injector import Injection, NoVictimError, busy_node, head_of
 from ftray.chaos.nemeses import kill_node
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import DEMO_PROBE
 from ftray.gcs.state.tables import Result

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.owner.features import HOOKS, TaskObserver, process_features
 
 Guard = Callable[[Callable[..., object]], Callable[..., None]]

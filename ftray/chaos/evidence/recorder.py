@@ -26,7 +26,7 @@ from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.evidence.stand_in import StandIn
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.features import TaskObserver
 from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push

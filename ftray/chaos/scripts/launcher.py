@@ -98,7 +98,7 @@ def _mark_notices() -> None:
 
 def _pass_to_workers(hooks: HooksByNode) -> None:
     from ftray.api import lifecycle
-    from ftray.features.core import core_or_none
+    from ftray.features.current_core import core_or_none
     from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
 
     def extend_job() -> None:

@@ -40,7 +40,7 @@ from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
 from ftray.chaos.verdicts.repeats import Repeatable, RepeatComparer
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.features import TaskObserver
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.tasks.records import TaskRecord

@@ -111,7 +111,7 @@ def _call(function: str, *arguments: object) -> None:
 
 
 def _is_worker() -> bool:
-    core = import_module("ftray.features.core").core_or_none()
+    core = import_module("ftray.features.current_core").core_or_none()
     return core is not None and not core.runtime.is_driver
 
 

@@ -14,7 +14,7 @@ from ftray.api.task_function import RemoteFunction
 from ftray.base.ids import ActorID, JobID, NodeID, WorkerID
 from ftray.base.serialization.codec import serialize
 from ftray.base.serialization.pickler import registered
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.owner.references.objects import INLINE
 from ftray.owner.shell.objects.refs import ObjectRef
 

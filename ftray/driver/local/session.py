@@ -19,7 +19,7 @@ from ftray.driver.local.actors import LocalActors, LocalCanceller
 from ftray.driver.local.calls import LocalSubmitter
 from ftray.driver.local.core import LocalCore, LocalObjects
 from ftray.driver.local.items import LocalStreams
-from ftray.features import core as core_module
+from ftray.features import current_core
 from ftray.gcs.state.commands import AddJob, RegisterNode
 from ftray.owner.shell.owner import Parts
 from ftray.owner.shell.runtime import fork_guard
@@ -65,7 +65,7 @@ def begin(
         ):
             core.gcs.command(command, lambda result: None)
     set_default_ref_loader(core.objects.ref_loader(None))
-    core_module.set_core(core)
+    current_core.set_core(core)
     fork_guard.install()
     core.runtime.start_loop(PlainLoop(core.runtime.reactor))
     if runtime_env:

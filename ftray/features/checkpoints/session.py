@@ -32,7 +32,8 @@ from ftray.features.checkpoints.store import CheckpointStore
 from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import decode_stub
 from ftray.features.checkpoints.verdicts import Probe, Verdicts
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.owner.features import Feature
 from ftray.owner.tasks.records import TaskRecord
 

@@ -65,7 +65,7 @@ class JobSupervisor:
     """The actor's class. Its name and argument are stored in the GCS, so they must stay as they are."""
 
     def __init__(self, submission: bytes) -> None:
-        from ftray.features.core import get_core
+        from ftray.features.current_core import get_core
 
         supervision = _Supervision(get_core(), msgspec.msgpack.decode(submission, type=Submission))
         threading.Thread(target=supervision.main, name="ftray-job", daemon=True).start()

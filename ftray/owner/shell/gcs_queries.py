@@ -6,12 +6,14 @@ Role: shell.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.base.ids import host_of
 from ftray.base.wire.placement import is_driver_node
-from ftray.owner.shell.owner import Owner
 from ftray.owner.shell.runtime.waiting import Answer
+
+if TYPE_CHECKING:
+    from ftray.owner.shell.owner import Owner
 
 
 def ask_gcs(owner: Owner, what: str, request: Callable[..., object], *arguments: Any) -> Any:

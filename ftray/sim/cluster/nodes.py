@@ -14,7 +14,7 @@ from ftray.base import system
 from ftray.base.config import Config, config_from
 from ftray.base.wire.domains import ON_DEMAND, market_of
 from ftray.exceptions import FtrayError
-from ftray.features import core as core_module
+from ftray.features import current_core
 from ftray.features.core import Core
 from ftray.gcs.files import Files
 from ftray.operations.node.features import NodeFeatures
@@ -207,7 +207,7 @@ class SimCluster:
 
     def cores(self) -> list[tuple[Process, Core]]:
         """The live drivers and workers."""
-        index = system.PROCESS_LOCALS.index(core_module.process)
+        index = system.PROCESS_LOCALS.index(current_core.process)
         found = [(each, each.locals[index]["core"]) for machine in self.machines for each in machine.alive()]
         return [(process, core) for process, core in found if core is not None]
 

@@ -35,7 +35,7 @@ from ftray.exceptions import (
     ObjectLostError,
     SerializationError,
 )
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.objects.refs import ObjectRef, unreported
 from ftray.runtime_env import PRELOAD_VARIABLE

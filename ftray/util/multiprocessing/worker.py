@@ -38,7 +38,7 @@ from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import ActorExit
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.batches import CALL, DROPPED_RESULTS, MAP

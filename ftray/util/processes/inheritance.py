@@ -32,7 +32,7 @@ def is_work_local() -> bool:
     if sys.platform != "linux" or not system.owns_interpreter:
         return False
     has_variables = any(map(os.environ.get, CLUSTER_VARIABLES))
-    if "ftray.features.core" not in sys.modules:
+    if "ftray.features.current_core" not in sys.modules:
         return not has_variables
     from ftray.owner.shell.runtime import fork_guard
     from ftray.util.processes.session import is_dispensable
@@ -42,7 +42,7 @@ def is_work_local() -> bool:
 
 def _core() -> Any:
     """This process's core or None, without the cost of importing the runtime."""
-    return (runtime := sys.modules.get("ftray.features.core")) and runtime.core_or_none()
+    return (runtime := sys.modules.get("ftray.features.current_core")) and runtime.core_or_none()
 
 
 def cpu_count(default: Callable[[], int] | None = None) -> int:

@@ -15,7 +15,8 @@ from ftray.api.context import nodes
 from ftray.api.entry import get_core
 from ftray.base.serialization.pickler import loading_refs
 from ftray.driver import joining
-from ftray.features.core import Core, core_or_none
+from ftray.features.core import Core
+from ftray.features.current_core import core_or_none
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import pool_worker
 from ftray.owner.shell.runtime.waiting import Answer, block

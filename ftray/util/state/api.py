@@ -18,7 +18,7 @@ from typing import Any
 from ftray.api.cluster.admin_access import session_connection
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.locating import locate
 from ftray.operations.admin.nodes import describe_unanswered

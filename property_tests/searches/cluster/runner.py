@@ -32,7 +32,8 @@ from ftray.base import system
 from ftray.base.config import Config
 from ftray.chaos.faults import Fault
 from ftray.driver import joining
-from ftray.features.core import Core, get_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.runtime import log_delivery
 from ftray.owner.shell.runtime.context import current_task
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated

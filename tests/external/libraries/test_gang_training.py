@@ -19,7 +19,7 @@ from support.processes import wait_until
 import ftray
 from ftray.chaos.workloads import data_parallel
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.state import list_actors
 
 LIMIT_S = 120

@@ -32,7 +32,7 @@ import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
 from ftray.base.wire.messages import ClientReply
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 

@@ -11,7 +11,7 @@ import pytest
 from support.processes import wait_until
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util import FtrayExecutor
 from ftray.util.multiprocessing import Pool
 

@@ -28,7 +28,7 @@ from ftray.exceptions import (
     GetTimeoutError,
     ProtocolVersionError,
 )
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.rotation import Rotation
 from ftray.operations.client.transport import messages as m

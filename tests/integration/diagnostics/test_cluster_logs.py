@@ -19,7 +19,7 @@ import ftray
 from ftray.api.cluster.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.archive import ArchiveReader
 from ftray.operations.admin.connection import ClusterConnection

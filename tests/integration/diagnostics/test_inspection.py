@@ -104,7 +104,7 @@ class TestMemory:
 
     def test_a_leak_is_found(self, session: Any) -> None:
         """The checker can fail: an owner that forgets to free is caught."""
-        from ftray.features.core import get_core
+        from ftray.features.current_core import get_core
 
         core = get_core()
         freed = core.objects.free_in_store

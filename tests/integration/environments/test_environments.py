@@ -22,7 +22,7 @@ import ftray
 from ftray.base.ids import content_hash
 from ftray.driver import joining
 from ftray.exceptions import RuntimeEnvSetupError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.owner.shell.runtime.waiting import Answer, block

@@ -6,7 +6,7 @@ from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, JOB_KEYS
 from ftray.gcs.state.tables import KvRecord, Table
 

@@ -23,7 +23,7 @@ import ftray
 from ftray.cli import heads as heads_cli
 from ftray.cli import main
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.raylet.session.folders import read_session, send_signal

@@ -9,7 +9,7 @@ import pytest
 from support.processes import wait_until
 
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result
 

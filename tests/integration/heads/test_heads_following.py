@@ -16,7 +16,7 @@ from support.processes import ROOT, wait_until
 import ftray
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import GetTimeoutError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Change, KvRecord, Record, Result, Table, kv_key
 from ftray.owner.shell.rpc import gcs_access

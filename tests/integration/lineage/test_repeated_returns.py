@@ -11,7 +11,7 @@ import pytest
 from support.processes import check_drained
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 2}
 pytestmark = pytest.mark.usefixtures("session")

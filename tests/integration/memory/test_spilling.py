@@ -181,7 +181,7 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
         if not (tmp_path / "again").exists():
             (tmp_path / "again").touch()
             from ftray.base.serialization.codec import serialize
-            from ftray.features.core import get_core
+            from ftray.features.current_core import get_core
             from ftray.owner.shell.runtime.context import current_task
 
             # The first return is sealed, and the worker dies before it replies.
@@ -194,7 +194,7 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
             os._exit(1)
         return 1, 2
 
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     (tmp_path / "owner").write_text(get_core().runtime.worker_id.hex())
     refs = large_then_small.remote()

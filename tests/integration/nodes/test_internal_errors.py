@@ -23,7 +23,7 @@ import ftray
 from ftray.base.wire.internal_errors import REPORT_PREFIX
 from ftray.base.wire.messages import ExitWorker, WorkerIdle
 from ftray.exceptions import ActorDiedError, TaskError, TaskUnschedulableError, WorkerCrashedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.raylet.leasing.leases import Leases
 
 

@@ -16,7 +16,7 @@ from support.processes import meet, wait_for_file, wait_for_none, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 

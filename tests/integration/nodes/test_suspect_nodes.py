@@ -19,7 +19,7 @@ from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.conditions import Condition
 from ftray.chaos.layered import LayeredCluster
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits]

@@ -12,7 +12,7 @@ import trio
 from support.processes import wait_for_file, wait_until
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.placement_group import placement_group
 
 

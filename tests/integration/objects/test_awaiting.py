@@ -13,7 +13,7 @@ from support.processes import check_drained, wait_for_file, wait_until, worker_e
 
 import ftray
 from ftray.api.context import ask_raylet
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.references.objects import PENDING
 
 MB = 1 << 20

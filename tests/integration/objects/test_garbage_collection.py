@@ -14,7 +14,7 @@ from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.placement_group import placement_group, remove_placement_group
 
 pytestmark = pytest.mark.heavy

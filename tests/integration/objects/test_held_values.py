@@ -18,7 +18,7 @@ from support.processes import wait_for_file, wait_for_text, wait_until
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 

@@ -18,7 +18,7 @@ from support.processes import check_drained, wait_for_file, wait_for_none
 
 import ftray
 from ftray import exceptions
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 MB = 1 << 20
 SESSION = {"num_cpus": 2, "object_store_memory": 32 * MB, "_system_config": {"store_room_wait_ms": 100}}
@@ -522,7 +522,7 @@ def test_puts_are_as_quick_as_they_are_small() -> None:
 
 
 def test_a_long_wait_says_what_it_waits_for(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     core = get_core()
     monkeypatch.setattr(core.runtime, "config", msgspec.structs.replace(core.runtime.config, wait_warning_ms=50))

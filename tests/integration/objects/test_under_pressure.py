@@ -13,7 +13,7 @@ import ftray
 from ftray.api.context import ask_raylet
 from ftray.exceptions import GetTimeoutError, OwnerDiedError
 from ftray.features.cluster_core import introspector
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.rpc import raylet_client
 from ftray.owner.shell.runtime import waiting
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("session")
 @contextmanager
 def cpu_releases(gate: Path | None = None) -> Iterator[list[int]]:
     """In a task: a list that grows whenever its CPU is released. The file `gate` is then created too."""
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     execution: Any = get_core().execution
     release = execution.cpu.release

@@ -15,7 +15,7 @@ from support.processes import is_running, wait_for_file, wait_for_none, wait_unt
 import ftray
 from ftray import exceptions
 from ftray.cluster_utils import Cluster
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.tasks.dispatch import CLASSES_KEPT
 from ftray.util import get_current_placement_group, get_placement_group, placement_group_table
 from ftray.util.placement_group import PlacementGroup, placement_group, remove_placement_group

@@ -28,7 +28,7 @@ with FREEZERS["freezegun"]():
     ftray.init(sys.argv[1])
 
 def check(name, pending):
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     with FREEZERS[name]():
         assert time.time() < 1e9 and system.wall_time() >= now_s

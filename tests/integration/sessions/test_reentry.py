@@ -7,7 +7,7 @@ from support.processes import run_driver
 FINALISERS = """
 import faulthandler, gc
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 faulthandler.enable()
 ftray.init(num_cpus=1)

@@ -29,7 +29,7 @@ LIBRARIES = {
     "worker": set(),
 }
 """The libraries that each process may import, beyond those that it has inherited."""
-MODULES_MAX = {"driver": 326, "node": 370, "fork server": 275}
+MODULES_MAX = {"driver": 327, "node": 370, "fork server": 276}
 """How many of our modules each process may import. A hundred of them cost about 15 ms."""
 UNUSED = {
     "ftray.autoscaler", "ftray.base.wire.node_queries", "ftray.base.wire.tls_folder", "ftray.base.wire.tls_socket",
@@ -65,7 +65,7 @@ session = ftray.init(num_cpus=1)
 
 def facts():
     main = sys.modules["ftray.features.worker_entry"]
-    return os.getpid(), os.getppid(), sys.modules["ftray.features.core"].get_core() in main._prepared.values()
+    return os.getpid(), os.getppid(), sys.modules["ftray.features.current_core"].get_core() in main._prepared.values()
 
 worker, fork_server, prepared = ftray.get(ftray.remote(facts).remote(), timeout=50)
 pids = {"driver": os.getpid(), "node": session["pid"], "fork server": fork_server, "worker": worker}
@@ -157,6 +157,16 @@ def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> N
     last = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True).stdout.split()
     imports = [name for name in start["imports"]["driver"] if name.startswith("ftray")]
     assert set(imports[imports.index("ftray.driver.joining") :]) <= set(last)
+
+
+def test_decorators_leave_the_core_to_be_imported_while_the_node_starts() -> None:
+    code = """
+import sys, ftray
+ftray.remote(lambda: None), ftray.remote(durable=True)(type("Actor", (), {})), ftray.get, ftray.wait
+print(*sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
+    assert {"ftray.features.core", "ftray.owner.shell.owner"}.isdisjoint(done.stdout.split())
 
 
 def test_a_worker_inherits_its_core_and_all_of_our_modules(start: dict) -> None:

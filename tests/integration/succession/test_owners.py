@@ -15,7 +15,7 @@ from support.processes import is_running, wait_for_file, wait_for_none, wait_for
 import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 1}
 pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.heavy]

@@ -24,7 +24,7 @@ from support.processes import (
 
 import ftray
 from ftray import exceptions
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.tasks.dispatch import TaskDispatcher
 
 SESSION = {"num_cpus": 2, "resources": {"slot": 1}, "_system_config": {"infeasible_timeout_ms": 60_000}}

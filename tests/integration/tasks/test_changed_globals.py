@@ -15,7 +15,7 @@ from support.processes import check_drained
 import ftray
 from ftray.api.calls import versions
 from ftray.exceptions import SerializationError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 1}
 pytestmark = pytest.mark.usefixtures("session")

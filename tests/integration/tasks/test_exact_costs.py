@@ -20,7 +20,7 @@ import pytest
 from support.processes import once_blocked, wait_for_file
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 1, "_system_config": {"memory_monitor_period_ms": 0}}
 SYSCALLS = frozenset(

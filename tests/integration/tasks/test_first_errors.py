@@ -14,7 +14,7 @@ import pytest
 from support.processes import wait_for_file, wait_until
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 3}
 pytestmark = pytest.mark.usefixtures("session")

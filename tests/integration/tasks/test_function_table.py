@@ -9,7 +9,7 @@ import pytest
 
 import ftray
 from ftray.exceptions import ActorDiedError, TaskError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SESSION = {"num_cpus": 1, "_system_config": {"value_bytes_max": 8_000_000}}
 pytestmark = pytest.mark.usefixtures("session")

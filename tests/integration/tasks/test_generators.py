@@ -16,7 +16,7 @@ from support.processes import check_drained, held, wait_for_file, wait_for_none,
 
 import ftray
 from ftray import exceptions
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 

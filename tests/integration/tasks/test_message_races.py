@@ -24,7 +24,7 @@ from ftray import exceptions
 from ftray.api.context import ask_raylet
 from ftray.base.wire.messages import RecallTasks
 from ftray.features.cluster_core import introspector
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
 from ftray.owner.shell.gcs_queries import ask_gcs

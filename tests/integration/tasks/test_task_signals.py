@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.usefixtures("session")
 

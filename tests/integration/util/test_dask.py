@@ -142,7 +142,7 @@ def test_an_array_stays_in_the_store() -> None:
 
 
 def test_intermediate_results_do_not_come_here() -> None:
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     pinned: set[bytes] = set()
 

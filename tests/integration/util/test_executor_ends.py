@@ -82,7 +82,7 @@ def test_a_dropped_executor_does_what_was_submitted() -> None:
 
 @pytest.mark.usefixtures("cluster_workers")
 def test_scheduling_classes_are_used_again() -> None:
-    from ftray.features.core import get_core
+    from ftray.features.current_core import get_core
 
     classes = get_core().submitter.dispatcher.classes
     for _ in range(3):

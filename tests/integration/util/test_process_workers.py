@@ -170,7 +170,7 @@ def test_plain_work_imports_no_runtime(tmp_path):
 
     with Pool(2) as pool, FtrayExecutor(2) as executor:
         print(pool.map(square, [2]), list(executor.map(square, [3])))
-    print([name for name in ("msgspec", "cloudpickle", "ftray.features.core") if name in sys.modules])
+    print([name for name in ("msgspec", "cloudpickle", "ftray.features.current_core") if name in sys.modules])
     """
     assert run(tmp_path, script) == ["[4] [9]", "[]"]
 

@@ -15,7 +15,7 @@ from support.processes import wait_for_file, wait_for_none
 
 import ftray
 from ftray import exceptions
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.util import as_completed, map_unordered
 

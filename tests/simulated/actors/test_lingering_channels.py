@@ -10,7 +10,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import ActorDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.submission.actor_submitter import LINGER_MS
 
 

@@ -24,7 +24,7 @@ import ftray
 from ftray.base import system
 from ftray.exceptions import CheckpointError
 from ftray.features.checkpoints import large_values, storage, url_storage
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -17,7 +17,7 @@ from ftray.compat.raylibs.process import ongoing_reconstructions
 from ftray.compat.raylibs.serve import streams
 from ftray.exceptions import ActorDiedError, UserCodeException
 from ftray.experimental import internal_kv
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util import placement_group, remove_placement_group
 from ftray.worker.execution.generators import yield_results
 

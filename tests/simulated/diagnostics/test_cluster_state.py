@@ -12,7 +12,7 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.cluster.admin_access import session_connection
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.operations.admin import actions
 from ftray.operations.admin.state import ClusterState
 from ftray.util import state

@@ -12,7 +12,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.driver.job_outcome import log_cost
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.history.costs import describe_cost
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.jobs import JobTable

@@ -13,7 +13,7 @@ from ftray.base.wire.queries import TypedQuery
 from ftray.base.wire.wait_queries import FactsWanted, Notice, ProcessFactsWanted, Spilled
 from ftray.exceptions import FtrayError
 from ftray.features.cluster_core import introspector
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.raylet.admin.notices import Delivery
 
 

@@ -28,7 +28,7 @@ from support.simulation import QUICK_DEATHS, id_of, simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError, SerializationError, TaskCancelledError, WorkerCrashedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.queue import Empty, Full, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

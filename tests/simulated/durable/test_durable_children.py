@@ -12,7 +12,7 @@ from support.simulated.durable_actors import SPOT, add_spot, die, get, inject, p
 from support.simulation import simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state.tables import ActorState
 from ftray.operations.admin.backup import back_up, restore
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection

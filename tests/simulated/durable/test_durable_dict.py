@@ -14,7 +14,7 @@ from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
 from ftray.exceptions import SerializationError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.operations.admin.backup import back_up, restore
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.sim.cluster.nodes import TOKEN

@@ -31,7 +31,7 @@ from ftray.exceptions import (
     TaskCancelledError,
     WorkerCrashedError,
 )
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

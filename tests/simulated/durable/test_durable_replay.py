@@ -10,7 +10,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.experimental import internal_kv
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.metrics import Counter
 
 pytestmark = pytest.mark.heavy

@@ -27,7 +27,7 @@ from support.simulation import QUICK_DEATHS, id_of, simulated
 
 import ftray
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.heavy

@@ -26,7 +26,7 @@ from support.simulation import QUICK_DEATHS, simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import IdempotencyKeyError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -20,7 +20,7 @@ import ftray
 from ftray.base import system
 from ftray.driver import job_outcome, joining
 from ftray.exceptions import ActorDiedError, RepeatedCallError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.state import OwnerState
 from ftray.util.multiprocessing import Pool
 from ftray.util.queue import Queue

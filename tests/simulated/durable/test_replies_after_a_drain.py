@@ -7,7 +7,7 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.sim.kernel.scheduler import running
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.execution.shutdown import EXIT_SIGNAL

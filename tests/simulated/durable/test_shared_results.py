@@ -10,7 +10,7 @@ from support.simulated.durable_actors import LARGE, SPOT, add_spot, assert_logs_
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -9,7 +9,7 @@ from support.simulated.checkpoints import warnings_logged
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.operations.admin.backup import back_up, restore
 
 

@@ -13,7 +13,7 @@ import ftray
 from ftray.base import system
 from ftray.base.wire.messages import CancelTask, ResolveObjects
 from ftray.exceptions import AttemptsDifferError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.state import list_cluster_events
 
 pytestmark = pytest.mark.heavy

@@ -13,7 +13,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import AttemptsDifferError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

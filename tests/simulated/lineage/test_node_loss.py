@@ -16,7 +16,7 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.context import ask_raylet
 from ftray.chaos.faults import Fault
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]

@@ -22,7 +22,7 @@ from ftray.exceptions import (
     ProgressError,
     SerializationError,
 )
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.features.succession.logic.lineage_transfer import unpack
 
 pytestmark = pytest.mark.heavy

@@ -11,7 +11,7 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.sim.kernel.scheduler import running
 
 pytestmark = pytest.mark.heavy

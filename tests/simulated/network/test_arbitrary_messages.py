@@ -36,7 +36,7 @@ from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.resolver import NAMES
 from ftray.base.wire.state_replica_messages import StateReplicaMessage
 from ftray.driver import joining
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.gcs.state import commands
 from ftray.raylet.admin import profiles
 from ftray.sim.cluster.isolation import RunAbortedError, isolated

@@ -10,7 +10,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base.wire.messages import ClientQuery
 from ftray.base.wire.peer_messages import PeerQuery
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 
 class Echo(PeerQuery):

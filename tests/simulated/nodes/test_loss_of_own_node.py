@@ -11,7 +11,7 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import LocalRayletDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util import prefetch
 from property_tests.searches.cluster.scenario import Fault
 

@@ -15,7 +15,7 @@ import ftray
 from ftray.base import system
 from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import ActorDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LIMIT_S = 30.0

@@ -14,7 +14,7 @@ from support.simulation import simulated
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SILENCE_MS = 100
 TIMEOUT_S = 20.0

@@ -9,7 +9,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.raylet.objects.store_service import StoreService
 
 LARGE = 150_000

@@ -12,7 +12,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 COUNT = 200_000
 SEEN = {}

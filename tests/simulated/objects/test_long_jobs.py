@@ -13,7 +13,7 @@ import ftray
 from ftray.base import system
 from ftray.compat.patches.arguments import accept_large_functions
 from ftray.exceptions import ObjectReconstructionFailedLineageEvictedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.rpc import code_parts, function_table
 from ftray.worker.execution import functions
 

@@ -13,7 +13,7 @@ import ftray
 from ftray.base.serialization.codec import deserialize
 from ftray.base.serialization.pointers import is_pointer
 from ftray.exceptions import FtrayError, ObjectLostError, ObjectReconstructionFailedMaxAttemptsExceededError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

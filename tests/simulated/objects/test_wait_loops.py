@@ -9,7 +9,7 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.shell.objects.access import WATCHED_MIN, ObjectAccess
 
 pytestmark = pytest.mark.heavy

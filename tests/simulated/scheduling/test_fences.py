@@ -13,7 +13,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import TaskCancelledError, WorkerCrashedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
 from property_tests.searches.threads import hold_gil

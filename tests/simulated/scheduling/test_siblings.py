@@ -11,7 +11,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.tasks.siblings import ASKING_MAX, ASKING_MIN, SIBLINGS_MIN
 from ftray.raylet.runtime_envs import environments
 from ftray.sim.cluster.nodes import MEMORY_BYTES

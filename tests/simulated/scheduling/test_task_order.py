@@ -13,7 +13,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import TaskCancelledError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.owner.tasks.states import THROTTLED
 
 pytestmark = pytest.mark.heavy

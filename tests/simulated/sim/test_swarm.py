@@ -29,7 +29,7 @@ from ftray.base.config import config_from
 from ftray.base.user_input.files import Document
 from ftray.base.wire.durable_calls import with_key
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.raylet.memory.node import monitor as memory_monitor
 from ftray.util.queue_channel import _ActorEnd
 from property_tests.searches.cluster import scenario_files

@@ -14,7 +14,7 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import ActorUnavailableError, OwnerDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 pytestmark = pytest.mark.heavy
 

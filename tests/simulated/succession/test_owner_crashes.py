@@ -30,7 +30,7 @@ from ftray.base import system
 from ftray.base.wire.process_endpoints import worker_socket
 from ftray.driver import joining
 from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.features.succession.worker.shared_references import EXIT_WAIT_S
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN

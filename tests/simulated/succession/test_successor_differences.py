@@ -10,7 +10,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import AttemptsDifferError, GetTimeoutError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.features.succession.logic.batches import REVIEW_MS
 
 pytestmark = pytest.mark.heavy

@@ -9,7 +9,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 
 @ftray.remote(num_cpus=1, max_task_retries=1)

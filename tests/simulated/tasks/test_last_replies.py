@@ -11,7 +11,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from property_tests.searches.threads import hold_gil
 
 SILENCE_S = 25.0

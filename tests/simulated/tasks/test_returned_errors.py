@@ -11,7 +11,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base.wire.user_signals import run_handler
 from ftray.exceptions import FtrayError, GetTimeoutError, ObjectLostError, SerializationError, TaskCancelledError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util import as_completed, map_unordered
 
 LARGE = bytes(200_000)

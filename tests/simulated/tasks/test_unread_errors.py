@@ -14,7 +14,7 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import FtrayError, OwnerDiedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.util.placement_group import placement_group, remove_placement_group
 
 

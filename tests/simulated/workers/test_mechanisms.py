@@ -24,7 +24,7 @@ from ftray.base.wire.domains import MARKET_LABEL
 from ftray.driver import joining
 from ftray.driver.restarts import Restart, record_restart
 from ftray.exceptions import WorkerCrashedError
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ftray.util.queue import Queue

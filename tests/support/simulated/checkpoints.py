@@ -10,7 +10,7 @@ import ftray
 from ftray.api.lifecycle import begin_checkpoints
 from ftray.base import system
 from ftray.driver import joining
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 
 FOLDER = "/checkpoints"

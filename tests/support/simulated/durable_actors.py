@@ -11,7 +11,7 @@ from support.simulation import id_of
 
 import ftray
 from ftray.base import system
-from ftray.features.core import get_core
+from ftray.features.current_core import get_core
 
 SPOT = {"resources": {"spot": 0.01}}
 LARGE = 300_000

@@ -11,7 +11,7 @@ import ftray
 from ftray.api.entry import running_core
 from ftray.api.lifecycle import Session, after_init, current_session
 from ftray.compat.raylibs import process
-from ftray.features.core import core_or_none
+from ftray.features.current_core import core_or_none
 
 if TYPE_CHECKING:
     from ftray.compat.raylibs.gcs_client import GcsClient

@@ -17,7 +17,8 @@ from ftray.driver import joining
 from ftray.driver.job_outcome import job_failed
 from ftray.driver.output import OutputPrinter
 from ftray.exceptions import ClientDisconnectedError, FtrayError
-from ftray.features.core import Core, get_core, set_core
+from ftray.features.core import Core
+from ftray.features.current_core import get_core, set_core
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.arguments import ClientArguments
 from ftray.operations.client.program.control import ClientControl

@@ -13,7 +13,7 @@ import logging
 import sys
 from collections.abc import Hashable
 from traceback import walk_stack
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zlib import crc32
 
 from msgspec import Struct
@@ -25,8 +25,10 @@ from ftray.base.serialization.codec import Serialized
 from ftray.base.wire.messages import PeerHello, PushActorTask, PushTask
 from ftray.base.wire.peer_messages import PeerQuery
 from ftray.base.wire.text import visible
-from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.state import Runtime
+
+if TYPE_CHECKING:
+    from ftray.owner.shell.rpc.peers import Peers, Reply
 
 log = logging.getLogger("ftray.worker")
 
