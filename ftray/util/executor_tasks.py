@@ -47,7 +47,14 @@ from ftray.base.serialization.reductions import SCALARS
 from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.base.wire.threads import start_thread
 from ftray.driver.packaging import portable
-from ftray.exceptions import FtrayError, TaskCancelledError, TaskError, WorkerCrashedError
+from ftray.exceptions import (
+    ForeignRefError,
+    FtrayError,
+    NotInitializedError,
+    TaskCancelledError,
+    TaskError,
+    WorkerCrashedError,
+)
 from ftray.features.core import Core
 from ftray.features.current_core import core_or_none
 from ftray.owner.shell.objects.arrivals import Arrivals
@@ -333,7 +340,7 @@ class Engine(CallEngine[Call]):
             self.load_us += taken.cost_us
             self.in_flight[ref._id] = taken, ref
         if self.abandoned:  # `stop_calls` has come while the call was pickled.
-            cancel(ref, force=self.kills)
+            self._cancel([ref])
 
     def arguments(self, taken: Call, target: Target) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Returns the arguments of a call's task."""
@@ -475,7 +482,11 @@ class Engine(CallEngine[Call]):
         self.abandoned = True  # A call that its worker refuses is not dispatched again.
         self.close(cancel_futures=True)
         if refs := self.refs_in_flight():
-            cancel(refs[::-1], force=force)  # The newest come first, so that none starts on a worker that is freed.
+            self._cancel(refs[::-1])  # The newest come first, so that none starts on a worker that is freed.
+
+    def _cancel(self, refs: list[ObjectRef[Any]]) -> None:
+        with suppress(NotInitializedError, ForeignRefError):  # The end of their session fails the calls.
+            cancel(refs, force=self.kills)
 
     def refs_in_flight(self) -> list[ObjectRef[Any]]:
         """Returns the references of the calls in flight."""

@@ -95,7 +95,6 @@ def test_scheduling_classes_are_used_again() -> None:
     assert len(classes) == known
 
 
-@pytest.mark.skipif(not hasattr(ftray, "cancel"), reason="needs ftray.cancel")
 @pytest.mark.usefixtures("workers")
 def test_workers_can_be_told_to_stop(tmp_path: Path) -> None:
     for stop in ("terminate_workers", "kill_workers"):
@@ -196,6 +195,23 @@ def test_a_session_that_ends_breaks_its_executors_and_a_forked_child_waits_for_n
         assert other.submit(abs, -1).result() == 1
         assert is_refused()
     executor.shutdown()
+    """).close()
+
+
+def test_a_call_fails_if_its_executor_is_stopped_and_its_session_ends_just_after_it_is_sent() -> None:
+    run_driver("""
+    from ftray.util import FtrayExecutor, executor_tasks
+
+    def late(engine, *sent, on_sent=executor_tasks.Engine._on_sent):
+        executor.terminate_workers()
+        ftray.shutdown()
+        on_sent(engine, *sent)
+
+    executor_tasks.Engine._on_sent = late
+    ftray.init(num_cpus=1)
+    with FtrayExecutor(num_cpus=1) as executor:
+        error = executor.submit(time.sleep, 60).exception(10)
+    assert "shutdown() was called" in str(error), error
     """).close()
 
 
