@@ -591,10 +591,92 @@ def test_a_cached_input_of_the_first_call_counts_for_all(project, also):
     """
     project.write({"job.py": job, "config": "0", **{f"in/{name}": name for name in "012"}})
     project.run()
-    project.write({"in/1": "5"})
-    assert project.run().ran == {"1"}
     project.write({"in/0": "10"})
-    assert project.run().values == {"0": 0, "1": -5, "2": -8}
+    assert project.run().values == {"0": 0, "1": -9, "2": -8}
+
+
+CACHES = """
+    import collections, functools
+    from pathlib import Path
+    def read(name): return int(Path("in", str(name)).read_text())
+    def kept_in(table, size=1000):
+        def load(name):
+            if not table.get(name): table[name] = read(name)
+            if len(table) > size: del table[next(iter(table))]
+            return table[name]
+        return load
+    class Reader:
+        @functools.cache
+        def load(self, name): return read(name)
+"""
+LOADERS = {
+    "cache": "functools.cache(read)",
+    "lru_of_two": "functools.lru_cache(2)(read)",
+    "large_lru": "functools.lru_cache(1000)(read)",
+    "method": "Reader().load",
+    "dict": "kept_in({})",
+    "dict_of_two": "kept_in({}, 2)",
+    "full_dict": "kept_in(collections.OrderedDict.fromkeys(range(-80, 0)), 80)",
+    "slots": "kept_in(dict.fromkeys(key for day in range(100) for key in (day, str(day))))",
+    "numbers": "kept_in(dict.fromkeys((key for day in range(9) for key in (day, str(day))), 0))",
+}
+
+
+@pytest.mark.parametrize("kind", ["str", "int"])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_cached_input_of_an_earlier_call_counts(project, loader, kind):
+    job = """
+        @ftray.remote(checkpoint=True)
+        def change(day): return stamped(tools.load(day) - (int(day) and tools.load(type(day)(int(day) - 1))))
+        start()
+    """
+    count = 140 if loader == "large_lru" else 6
+    job = (
+        f"import tools{textwrap.dedent(job)}show(**{{str(day): change.remote({kind}(day)) for day in range({count})}})"
+    )
+    tools = f"{textwrap.dedent(CACHES)}load = {LOADERS[loader]}"
+    project.write({"job.py": job, "tools.py": tools, **{f"in/{day}": str(day) for day in range(count)}})
+    project.run()
+    project.write({f"in/{count - 3}": str(count + 7)})
+    assert list(project.run().values.values()) == [0, *[1] * (count - 4), 11, -9, 1]
+
+
+def test_a_counter_keeps_only_the_files_of_the_last_call(project):
+    job = """
+        counts = {"calls": 0, "errors": 0}
+        @ftray.remote(checkpoint=True)
+        def read(day):
+            counts["calls"] += 1
+            return stamped(open(f"in/{day}").read())
+        start()
+        show(**{str(day): read.remote(day) for day in range(5)})
+    """
+    project.write({"job.py": job, **{f"in/{day}": "" for day in range(5)}})
+    project.run()
+    project.write({"in/1": "x"})
+    assert project.run().ran == {"1"}
+
+
+def test_a_cache_of_other_things_or_of_each_calls_own_input_does_not_spread_an_edit(project):
+    job = """
+        import functools
+        @functools.cache
+        def load(path): return open(path).read()
+        upper = functools.cache(str.upper)
+        seen, lengths, counts = [], {}, {"calls": 0, "errors": 0}
+        @ftray.remote(checkpoint=True)
+        def shout(path, times):
+            seen.append(path)
+            counts["calls"] += 1
+            lengths[text := load(path)] = 1
+            return stamped(upper("word") + upper(text) * times)
+        start()
+        show(**{f"{name}{times}": shout.remote("in/" + name, times) for times in (1, 2) for name in "abcd"})
+    """
+    project.write({"job.py": job, **{f"in/{name}": name * 2 for name in "abcd"}})
+    project.run()
+    project.write({"in/b": "x"})
+    assert project.run().ran == {"b1", "b2"}
 
 
 REGIONS = """

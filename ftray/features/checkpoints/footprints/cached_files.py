@@ -14,6 +14,10 @@ function depend on that file only if theirs do. The first call is an exception, 
 baseline: that file counts for all, unless other files explain the change and no later call changes the holder. A
 library's object in an actor is no baseline, because a model sets itself up in its first call.
 
+A table whose keys name the files is another exception, since a call may look up any of them, such as the day before its
+own. All files of a dict then count. A cached function counts its lookups, so its files all count only for a call that
+has made more lookups than its arguments explain.
+
 Rejected: charging all files of a worker to all its later calls (an edit of one input would rerun most of them).
 """
 
@@ -24,11 +28,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import PurePath
 from typing import Any, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
 from ftray.base import system
-from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders, How
+from ftray.base.serialization.reached_code import CACHED_FUNCTION
+from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Change, Holders, How, tables_in
 from ftray.features.checkpoints.footprints.listener import PATH_BYTES_MAX, READ, Event
 from ftray.features.checkpoints.footprints.records import FILES_MAX, File, Footprint, Kind, Union, joined
 from ftray.features.checkpoints.footprints.task_files import TaskFiles
@@ -47,6 +53,8 @@ class Call(Protocol):
     files: TaskFiles | None
     reached: Callable[[], Reached | None]
     """Returns None if that is not known."""
+    lookups: dict[int, int]
+    """What `CachedFiles.lookups` has returned at its start."""
 
 
 class _Key(NamedTuple):
@@ -55,19 +63,42 @@ class _Key(NamedTuple):
     holder: str = ""
     module: str = ""
     function: str = ""
-    is_passing: bool = False
-    """The holder is a number, or has been replaced before. So it is a counter or the last call's scratch value, or has
-    been read anew, and only the files of its latest change count."""
+    places: frozenset[int] = frozenset()
+    """Not empty if only these numbers in the holder have changed, or if it has been replaced before. It may be a
+    counter or a scratch value, or have been read anew. So the files count until all these places change again."""
 
 
 class _Cache:
-    def __init__(self) -> None:
+    def __init__(self, places: frozenset[int]) -> None:
+        self.places = places
+        """Those of its key that have not changed again."""
         self.common = Union()
         self.footprint = Footprint()
         self.named: dict[bytes, dict[File, None]] = {}
         """The files that were named in the arguments of their calls, by the part of their paths that was named."""
         self._first: list[File] | None = None
         """The files of the first call, while they do not count for all."""
+        self._is_dict_of_files = False
+        self.functions: WeakKeyDictionary[Any, set[bytes]] = WeakKeyDictionary()
+        """The cached functions in the holder whose keys name files, each with those names."""
+
+    def add_tables(self, tables: Iterable[tuple[Any, list[Any]]], named: Set[bytes]) -> None:
+        """Looks for the files that a call's arguments have `named` among the keys of the holder's tables."""
+        for table, keys in tables:
+            names = {name for name in _names_in(keys) & named if name in self.named or name + b"/" in self.named}
+            if names and type(table) is CACHED_FUNCTION:
+                self.functions.setdefault(table, set()).update(name.removesuffix(b"/") for name in names)
+            elif names:
+                self._is_dict_of_files = True
+
+    def names_used_by(self, call: Call) -> Iterable[bytes]:
+        """The keys of `named` that count for a call of the function that has filled the cache."""
+        names = _names_in(call.arguments) if self.named else set()
+        has_looked_further = self._is_dict_of_files or any(
+            _lookups_of(function) - call.lookups.get(id(function), 0) > len(names & keys)
+            for function, keys in list(self.functions.items())
+        )
+        return list(self.named) if has_looked_further else names & self.named.keys()
 
     def add(self, footprint: Footprint, named: Set[bytes] = frozenset(), may_be_baseline: bool = True) -> None:
         if self.footprint.unchecked:
@@ -92,6 +123,11 @@ class _Cache:
         self.footprint = _bounded(self.common.footprint())
 
 
+def _lookups_of(function: Any) -> int:
+    info = function.cache_info()
+    return int(info.hits + info.misses)
+
+
 def _bounded(footprint: Footprint) -> Footprint:
     return footprint if len(footprint.files) <= CACHED_MAX else Footprint(unchecked=TOO_MANY_CACHED)
 
@@ -108,7 +144,11 @@ class CachedFiles:
         return bool(self._caches)
 
     def _cache(self, key: _Key) -> _Cache:
-        return self._caches.get(key) or self._caches.setdefault(key, _Cache())
+        return self._caches.get(key) or self._caches.setdefault(key, _Cache(key.places))
+
+    def lookups(self) -> dict[int, int]:
+        """How often each cached function with files has been called, by its id."""
+        return {id(each): _lookups_of(each) for cache in list(self._caches.values()) for each in list(cache.functions)}
 
     def keep(self, files: TaskFiles, module: str = "", function: str = "") -> None:
         """Keeps the files of an import, of the unpickling of a function, or for all calls."""
@@ -145,23 +185,35 @@ class CachedFiles:
             if not changes:
                 return
             filled = {key.holder for key in self._caches}
-            passing = {name for name, how in changes if how is How.NUMBERS or (how is How.REPLACED and name in filled)}
-            for key in [key for key in self._caches if key.is_passing and key.holder in passing]:
-                del self._caches[key]
+            passing = [x for x in changes if x.how is How.NUMBERS or (x.how is How.REPLACED and x.holder in filled)]
+            for change in passing:
+                self._supersede(change)
             for function in {reader.name for reader in readers}:
                 calls = [reader for reader in readers if reader.name == function]
                 footprint = joined([call.files.inherited() for call in calls if call.files is not None])
-                named = _names_in([argument for call in calls for argument in call.arguments])
-                for holder, how in changes:
+                texts = _texts_in([argument for call in calls for argument in call.arguments])
+                named = _names_in(texts)
+                for change, values in changes.items():
+                    holder, how, places = change
                     may_be_baseline = how is How.REPLACED or not self.holders.is_library_object_of_actor(holder)
-                    self._cache(_Key(holder, "", function, holder in passing)).add(footprint, named, may_be_baseline)
+                    cache = self._cache(_Key(holder, "", function, places if change in passing else frozenset()))
+                    cache.add(footprint, named, may_be_baseline)
+                    if cache.named:
+                        cache.add_tables(tables_in(values, texts), named)
+
+    def _supersede(self, change: Change) -> None:
+        for key, cache in list(self._caches.items()):
+            if key.places and key.holder == change.holder:
+                cache.places -= change.places
+                if not cache.places:
+                    del self._caches[key]
 
     def footprints(self, call: Call) -> Iterator[Footprint]:
         """The cached files on which a call depends."""
         reached = call.reached() or Reached(frozenset(), frozenset())
         for key, cache in list(self._caches.items()):
             if key.function == call.name:
-                names: Iterable[bytes] = _names_in(call.arguments) & cache.named.keys() if cache.named else ()
+                names = cache.names_used_by(call)
             elif (
                 key == _Key()
                 or key.holder.startswith(OF_ACTOR)

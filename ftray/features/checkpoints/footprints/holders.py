@@ -11,19 +11,23 @@ import enum
 import gc
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from itertools import islice
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType, NoneType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from ftray.base.origins import file_of, is_users_file, is_users_module, namespace_of
-from ftray.base.serialization.reached_code import container_type
+from ftray.base.serialization.reached_code import CACHED_FUNCTION, container_type
 
 OF_ACTOR = "self."
 """Begins the names of an actor's attributes."""
 OBJECTS_MAX = 300
 ITEMS_MAX = 64
-"""A larger container is compared by its length."""
+"""The items of a larger container are compared only by identity."""
+IDENTITIES_MAX = 4_000
+"""How many such items of one holder are compared. Further containers count by their length and newest key."""
 _UNCHANGING = frozenset(
     "ftray logging loguru pathlib pandas re threading concurrent asyncio typing _io _abc".split()  # noqa: SIM905
 )
@@ -41,7 +45,18 @@ class How(enum.Enum):
     MUTATED = "something inside its value differs"
 
 
-Change = tuple[str, How]
+ALL_PLACES = frozenset(range(2 * OBJECTS_MAX))
+
+
+class Change(NamedTuple):
+    holder: str
+    how: How
+    places: frozenset[int] = ALL_PLACES
+    """Which of the holder's numbers may differ."""
+
+
+Changes = dict[Change, list[Any]]
+"""The new values of the changed holders. Several modules may have one of the same name."""
 
 
 class Holders:
@@ -83,26 +98,26 @@ class Holders:
         module = str(type(namespace_of(self._instance).get(holder.removeprefix(OF_ACTOR))).__module__)
         return module.partition(".")[0] not in (*sys.stdlib_module_names, "ftray") and not is_users_module(module)
 
-    def changes(self, reached: Sequence[Set[str] | None]) -> set[Change]:
+    def changes(self, reached: Sequence[Set[str] | None]) -> Changes:
         """The holders that differ from the last time. Of modules, it compares only the names that some function has
         `reached`, unless these are not known."""
         known: dict[int, Shape] = {}
-        found = set()
+        found: Changes = {}
         for module, shapes in list(self._modules.items()):
             variables = namespace_of(sys.modules.get(module)).copy()
             if None not in reached:
                 variables = {name: variables[name] for names in reached for name in variables.keys() & (names or ())}
-            found |= _update(shapes, variables, known)
+            _update(shapes, variables, known, found)
         for function, shapes in list(self._functions.items()):
-            found |= _update(shapes, _variables_of(function), known)
+            _update(shapes, _variables_of(function), known, found)
         if self.assigned and self._variables != (
             values := {name: os.environ.get(name) for name in list(self.assigned)}
         ):
             self._variables = values
-            found |= {("environ", How.MUTATED), ("getenv", How.MUTATED)}
+            found |= {Change(name, How.MUTATED): [] for name in ("environ", "getenv")}
         if (instance := self._instance) is not None:
             attributes = {**(namespace_of(instance) or {"": instance}), "class": type(instance)}
-            found |= {(OF_ACTOR + name, how) for name, how in _update(self._attributes, attributes, known)}
+            _update(self._attributes, attributes, known, found, OF_ACTOR)
         return found
 
 
@@ -115,33 +130,37 @@ def _shapes(variables: Mapping[str, Any], known: dict[int, Shape]) -> dict[str, 
     return {
         name: ([id(value)], [])
         if type(value) in _WITHOUT_PARTS
-        else known.get(id(value)) or known.setdefault(id(value), _shape(value))
+        else known.get(id(value)) or known.setdefault(id(value), _shape([value]))
         for name, value in list(variables.items())
         if name not in _OF_PYTHON
     }
 
 
-def _update(shapes: dict[str, Shape], variables: Mapping[str, Any], known: dict[int, Shape]) -> set[Change]:
+def _update(
+    shapes: dict[str, Shape], variables: Mapping[str, Any], known: dict[int, Shape], found: Changes, prefix: str = ""
+) -> None:
     now = _shapes(variables, known)
-    if now == shapes:
-        return set()
-    changed = [name for name, shape in now.items() if shape != shapes.get(name)]
-    changes = {(name, _how(shapes.get(name), now[name])) for name in changed if type(variables[name]) is not ModuleType}
-    shapes.update(now)
-    return changes
+    if now != shapes:
+        for name, shape in now.items():
+            if shape != shapes.get(name) and type(variables[name]) is not ModuleType:
+                found.setdefault(_change(prefix + name, shapes.get(name), shape), []).append(variables[name])
+        shapes.update(now)
 
 
-def _how(before: Shape | None, now: Shape) -> How:
+def _change(holder: str, before: Shape | None, now: Shape) -> Change:
     if before is None or before[0][0] != now[0][0]:
-        return How.REPLACED
-    return How.NUMBERS if before[0] == now[0] else How.MUTATED
+        return Change(holder, How.REPLACED)
+    if before[0] != now[0]:
+        return Change(holder, How.MUTATED)
+    return Change(holder, How.NUMBERS, frozenset(x for x, (a, b) in enumerate(zip(before[1], now[1])) if a != b))
 
 
-def _shape(holder: Any) -> Shape:
+def _shape(ahead: list[Any]) -> Shape:
+    """Returns the shape of these values, and appends the objects that it has met inside them."""
     identities = []
     numbers = []
     seen = set()
-    ahead = [holder]
+    room = IDENTITIES_MAX
     for value in ahead:
         kind = type(value)
         if kind is int or kind is float:
@@ -153,9 +172,34 @@ def _shape(holder: Any) -> Shape:
             seen.add(identity)
             length = 0 if (base := container_type(value)) is None else int(base.__len__(value))
             identities.append(length)
+            if kind is CACHED_FUNCTION:
+                identities.append(value.cache_info().misses)
+            elif base is dict:  # A full cache keeps its length, and may hold only numbers.
+                identities += [key if type(key) is int else id(key) for key in _newest_keys(value, 1)]
             if length <= ITEMS_MAX and len(ahead) < OBJECTS_MAX:
                 ahead += _parts(value)[:OBJECTS_MAX]
+            elif ITEMS_MAX < length <= room:
+                room -= length
+                identities.append(sum(map(id, gc.get_referents(value))))
     return identities, numbers
+
+
+def _newest_keys(table: dict[Any, Any], count: int) -> list[Any]:
+    with suppress(RuntimeError):  # Another call is changing it, and will be examined too.
+        return list(islice(dict.__reversed__(table), count))
+    return []
+
+
+def tables_in(values: list[Any], wanted: Sequence[Hashable]) -> Iterator[tuple[Any, list[Any]]]:
+    """The cached functions and the other dicts in some values, each with its newest keys and its `wanted` ones."""
+    _shape(objects := list(values))
+    tables = {id(each): (each, each) for each in objects if container_type(each) is dict}
+    for function in (each for each in objects if type(each) is CACHED_FUNCTION):
+        # Its table comes after the results that it keeps.
+        *_, table = (each for each in gc.get_referents(function) if type(each) is dict and each is not vars(function))
+        tables[id(table)] = function, table
+    for owner, table in tables.values():
+        yield owner, [*_newest_keys(table, ITEMS_MAX), *(key for key in wanted if dict.__contains__(table, key))]
 
 
 def _parts(value: Any) -> list[Any]:

@@ -77,6 +77,7 @@ class Trace:
         self.arguments = arguments
         self.reached = reached
         self.files: TaskFiles | None = None
+        self.lookups: dict[int, int] = {}
         self.inherited: set[File] = set()
         """The cached files that have been sent."""
         self.unsent: Union | None = None
@@ -193,6 +194,7 @@ class Tracer:
             self.traces[context] = trace
         if (events := self.events) is not None:
             trace.files = events.open()
+            trace.lookups = self._cached.lookups()
             if self._runtime.is_driver:
                 self._cached.holders.add_loaded_modules()
             if self.arrived and events.is_started:
