@@ -7,9 +7,12 @@ import os
 import weakref
 from collections import OrderedDict
 from contextlib import nullcontext
+from contextvars import ContextVar
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,7 +36,29 @@ def kept_in(table, read, size=1000):
     return load
 
 
+def kept_in_slots(slots, read):
+    def load(day):
+        if not slots[day]:
+            slots[day] = read(day)
+        return slots[day]
+
+    return load
+
+
+def kept_in_context(read):
+    variable = ContextVar("files", default=None)
+
+    def load(key):
+        variable.set(variable.get() or {})
+        return kept_in(variable.get(), read)(key)
+
+    return load
+
+
+SLOTS = {"list": lambda: [0] * DAYS, "array": lambda: np.zeros(5000), "series": lambda: pd.Series(np.zeros(DAYS))}
 LOADERS = {
+    **{name: lambda read, keys, make=make: kept_in_slots(make(), read) for name, make in SLOTS.items()},
+    "context variable": lambda read, keys: kept_in_context(read),
     "cache": lambda read, keys: functools.cache(read),
     "small lru": lambda read, keys: functools.lru_cache(2)(read),
     "dict": lambda read, keys: kept_in({}, read),
@@ -89,7 +114,8 @@ class Worker:
 @pytest.mark.parametrize("loader", LOADERS)
 @given(kind=st.sampled_from(list(KEYS)), calls=st.lists(st.tuples(days, st.lists(days, max_size=2)), min_size=4))
 def test_a_call_depends_on_each_file_that_it_has_looked_up(folder, loader, kind, calls):
-    """Each call looks up the file that its argument names, and may look up others."""
+    """Each call looks up the file that its argument names, and may look up others. Slots are found by numbers."""
+    kind = "number" if loader in SLOTS else kind
     keys = [KEYS[kind](day) for day in range(DAYS)]
     worker = Worker(folder, LOADERS[loader], keys)
     for day, others in calls:

@@ -13,12 +13,16 @@ import os
 import sys
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from contextvars import ContextVar
 from itertools import islice
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType, NoneType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from xxhash import xxh3_64_intdigest
+
 from ftray.base.origins import file_of, is_users_file, is_users_module, namespace_of
+from ftray.base.serialization.pickler import is_ndarray
 from ftray.base.serialization.reached_code import CACHED_FUNCTION, container_type
 
 OF_ACTOR = "self."
@@ -28,6 +32,8 @@ ITEMS_MAX = 64
 """The items of a larger container are compared only by identity."""
 IDENTITIES_MAX = 4_000
 """How many such items of one holder are compared. Further containers count by their length and newest key."""
+ARRAY_BYTES_MAX = 1 << 20
+"""How many bytes of one holder's arrays are compared."""
 _UNCHANGING = frozenset(
     "ftray logging loguru pathlib pandas re threading concurrent asyncio typing _io _abc".split()  # noqa: SIM905
 )
@@ -161,6 +167,7 @@ def _shape(ahead: list[Any]) -> Shape:
     numbers = []
     seen = set()
     room = IDENTITIES_MAX
+    room_bytes = ARRAY_BYTES_MAX
     for value in ahead:
         kind = type(value)
         if kind is int or kind is float:
@@ -174,6 +181,9 @@ def _shape(ahead: list[Any]) -> Shape:
             identities.append(length)
             if kind is CACHED_FUNCTION:
                 identities.append(value.cache_info().misses)
+            elif is_ndarray(kind) and value.flags.writeable and value.nbytes <= room_bytes:
+                room_bytes -= value.nbytes
+                identities.append(xxh3_64_intdigest(value.tobytes("A")))
             elif base is dict:  # A full cache keeps its length, and may hold only numbers.
                 identities += [key if type(key) is int else id(key) for key in _newest_keys(value, 1)]
             if length <= ITEMS_MAX and len(ahead) < OBJECTS_MAX:
@@ -209,6 +219,11 @@ def _parts(value: Any) -> list[Any]:
     if issubclass(kind, type):
         is_own = is_users_module(str(value.__module__))
         return [each for name, each in list(vars(value).items()) if not name.endswith("__")] if is_own else []
-    if issubclass(kind, ModuleType) or str(kind.__module__).partition(".")[0] in _UNCHANGING:
+    if kind is ContextVar:
+        return [value.get(None)]
+    package = str(kind.__module__).partition(".")[0]
+    if package == "pandas" and (manager := namespace_of(value).get("_mgr")) is not None:
+        return [block.values for block in manager.blocks]  # The rest of a frame or series is bookkeeping.
+    if issubclass(kind, ModuleType) or package in _UNCHANGING:
         return []
     return gc.get_referents(value)
