@@ -1,7 +1,8 @@
 """Says what counts of a library's object in a digest, where equal objects have different pickles.
 
-Role: shell, for `digest_pickler.py`. The *content* of an object is a value that has the same pickle for equal objects.
-It leaves out padding, hidden data, the division into chunks, addresses and timings. Nothing here imports a library.
+Role: shell, for the digests of results and of durable calls. The *content* of an object is a value that has the same
+pickle for equal objects. It leaves out padding, hidden data, the division into chunks, addresses and timings. Nothing
+here imports a library.
 
 Rule: the order of rows always counts. A reader may take rows by their position.
 """
@@ -177,3 +178,9 @@ CONTENT_OF: dict[str, Callable[[Any], Any]] = {
     "sklearn": _of_sklearn,
 }
 """By the package of an object's class: returns the object's content, or None if its pickle will do."""
+
+
+def content_of(obj: Any) -> Any:
+    """Returns None if the object's pickle will do."""
+    find = CONTENT_OF.get(str(type(obj).__module__).partition(".")[0])
+    return None if find is None else find(obj)

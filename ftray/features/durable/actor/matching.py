@@ -29,9 +29,9 @@ from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.actor.origins import Origins
 from ftray.features.durable.actor.result_values import ResultValues
 from ftray.features.durable.actor.used_results import UsedResults
+from ftray.features.durable.caller.call_digests import digest_of_call
 from ftray.features.durable.log.outgoing_calls import OutgoingCalls
 from ftray.features.durable.log.records import EarlyCall, Source, SourceKind, as_input
-from ftray.features.durable.value_digests import digest_of
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.records import TaskRecord
@@ -143,8 +143,8 @@ class CallMatcher:
             return load(present.get(object_id, object_id), owner, endpoint)
 
         try:
-            earlier = digest_of(deserialize_args(early.args, load_present), name_of=bytes)
-            return earlier == digest_of(deserialize_args(call.payload, load), name_of=bytes)
+            earlier = digest_of_call("", *deserialize_args(early.args, load_present))
+            return earlier == digest_of_call("", *deserialize_args(call.payload, load))
         except FtrayError:
             return False
 

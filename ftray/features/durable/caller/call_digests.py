@@ -2,23 +2,25 @@
 
 Role: shell, because it runs the `__reduce__` methods of arguments. The pickler and MessagePack, in its deterministic
 order, do the walk in C. What they refuse, such as a cycle or a dict with other keys than strings, takes the slower
-`digest_of`.
+`digest_of`. A library's object counts by its content (`base/serialization/contents.py`).
 """
 
 from __future__ import annotations
 
 import marshal
 import pickle
+from collections.abc import Sequence
 from io import BytesIO
 from pickle import PickleBuffer
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 import msgspec
-from xxhash import xxh3_64_digest
+from xxhash import xxh3_64, xxh3_64_digest
 
 from ftray.base.inert_pickles import InertUnpickler
 from ftray.base.serialization.codec import deserialize, load_ref
+from ftray.base.serialization.contents import Run, content_of
 from ftray.base.serialization.libraries import reduce_by_content
 from ftray.base.serialization.reductions import MARSHAL_VERSION, SCALARS
 from ftray.exceptions import SerializationError
@@ -48,21 +50,29 @@ class _Flattener(pickle.Pickler):
             return NotImplemented
         if isinstance(value, type | FunctionType | BuiltinFunctionType | ObjectRef):
             return tuple, ([digest_of(value, self._name_of)],)
+        if type(value) is Run:
+            hashed = xxh3_64()
+            for chunk in value.chunks:
+                hashed.update(chunk)
+            return tuple, ([hashed.digest()],)
+        if (content := content_of(value)) is not None:
+            return tuple, ([type(value).__name__, content],)
         _, made_of, state, items, pairs = (*reduce_by_content(value, 5), None, None, None)[:5]
         return tuple, ([type(value).__name__, made_of, state, items and list(items), pairs and dict(pairs)],)
 
 
-def digest_of_call(label: str, args: tuple[Any, ...], kwargs: dict[str, Any], name_of: NameOf = bytes) -> bytes:
+def digest_of_call(label: str, args: Sequence[Any], kwargs: dict[str, Any], name_of: NameOf = bytes) -> bytes:
     """`label` names the method."""
     if not kwargs and SCALARS.issuperset(map(type, args)):
         return xxh3_64_digest(marshal.dumps((label, args), MARSHAL_VERSION))
-    call = label, args, kwargs
+    call: Any = label, args, kwargs
     try:
         encoded = _encode(call)
         marshal.dumps(call)  # It refuses all but built-in types.
     except Exception:
         try:
-            encoded = _encode(_Flattener(name_of).flatten(call))
+            call = _Flattener(name_of).flatten(call)
+            encoded = _encode(call)
         except Exception:
             return digest_of(call, name_of)
     return xxh3_64_digest(encoded)

@@ -10,6 +10,8 @@ from collections import namedtuple
 from decimal import Decimal
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 
 from ftray.features.durable.caller.call_digests import digest_of_call
 
@@ -35,7 +37,30 @@ def values(order):
         dict([(1, "a"), (2, "b")][::order]),
         set([0, 8, 16][::order]),
         set([Debit(1), Credit(1)][::order]),
+        *of_libraries(order),
     ]
+
+
+def padded(filler, dtype, value):
+    """Returns an array whose unused bytes are `filler`."""
+    array = np.frombuffer(bytearray([filler]) * 64, dtype)
+    for name in dtype.names:
+        array[name] = value
+    return array
+
+
+def of_libraries(order):
+    """Different values. `order` changes only their padding, hidden data and chunks."""
+    aligned = np.dtype([("phase", "i1"), ("time", "f8")], align=True)
+    found = []
+    for number in (1, 2):
+        texts = ["a", "b", str(number)]
+        table = pa.table({"text": pa.chunked_array([texts[:order], texts[order:]])})
+        masked = np.ma.array([number, order], mask=[False, True])
+        nullable = pd.arrays.IntegerArray(masked.data, masked.mask)
+        found += padded(2 + order, aligned, number), {1: padded(2 + order, aligned, number)}, masked
+        found += table, table.to_pandas(), pd.DataFrame({"count": nullable})
+    return found
 
 
 def digests(value):
