@@ -15,6 +15,7 @@ from ftray.base.serialization.codec import deserialize, serialize
 from ftray.base.serialization.pickler import registered
 from ftray.exceptions import SerializationError
 from ftray.util import deregister_serializer, inspect_serializability, register_serializer
+from ftray.util.serialization import program_serializers
 
 LOCK = threading.Lock()
 
@@ -38,6 +39,7 @@ class Refused(Exception):
 def _tidy() -> Iterator[None]:
     yield
     registered.clear()
+    program_serializers.clear()  # Later tests would send them to their workers.
 
 
 def through(value: Any) -> Any:
