@@ -124,7 +124,7 @@ class Folders:
         if not get_core().is_client and not any(node["Endpoint"].startswith("tcp:") for node in live):
             return Access()  # No other machine can join.
         paths = (*filter(None, map(self._mark, written)), *read)
-        probe = RemoteFunction(sees, {**self._environment, "num_cpus": 0, "max_retries": 0})
+        probe = RemoteFunction(sees, {**self._environment, "num_cpus": 0})
         asked = {}
         for node in live:
             there = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
