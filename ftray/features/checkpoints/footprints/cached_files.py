@@ -71,7 +71,7 @@ class _Key(NamedTuple):
 class _Cache:
     def __init__(self, places: frozenset[int]) -> None:
         self.places = places
-        """Those of its key that have not changed again."""
+        """The places of its key that have not changed again."""
         self.common = Union()
         self.footprint = Footprint()
         self.named: dict[bytes, dict[File, None]] = {}
