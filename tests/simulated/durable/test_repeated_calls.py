@@ -426,6 +426,45 @@ def test_a_retry_gets_the_large_reads_from_which_its_changes_were_computed(clust
     assert set(get(weights.read.remote())) == {7}
 
 
+SMALL_READS = {"held_state_bytes_max": 32 * 4 * 100_000, "journal_calls_max": 400}
+"""Leaves room for 100 KB of reads, and for 100 of them."""
+
+
+@ftray.remote(durable=True)
+class Series:
+    def __init__(self, size_bytes):
+        self.steps = 0
+        self.size_bytes = size_bytes
+
+    def step(self):
+        self.steps += 1
+
+    def present(self, shard=0):
+        return self.steps, bytes(self.size_bytes)
+
+    def constant(self, shard=0):
+        return shard, bytes(self.size_bytes)
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "steps", "shards"), [(1, 150, 1), (20_000, 8, 1), (40_000, 4, 1), (40_000, 1, 3), (LARGE, 2, 1)]
+)
+@simulated(settings=SMALL_READS)
+def test_a_retry_fails_if_a_forgotten_read_now_has_another_result(cluster, size_bytes, steps, shards):
+    def work(method):
+        series = []
+        for _ in range(steps):
+            series += [get(getattr(actor, method).remote(shard))[0] for shard in range(shards)]
+            get(actor.step.remote())
+        return series
+
+    actor = Series.remote(size_bytes)
+    assert twice(partial(work, "constant")) == list(range(shards)) * steps
+    with pytest.raises(RepeatedCallError, match="Series.present .*read_only=True"):
+        twice(partial(work, "present"))
+    assert get(actor.present.remote())[0] == 2 * steps
+
+
 @simulated()
 def test_a_retry_polls_only_twice_and_its_last_read_is_fresh(cluster):
     def work():

@@ -26,7 +26,7 @@ from ftray.features.durable.caller.call_digests import digest_of_call
 from ftray.features.durable.caller.journal_queries import HasChanged, Raised, Unmatched
 from ftray.features.durable.log.journal import READ_SHARE, Journal
 from ftray.features.durable.log.journal_holders import Holder
-from ftray.features.durable.log.large_reads import LARGE_BYTES, LargeReads
+from ftray.features.durable.log.large_reads import LARGE_BYTES, LargeReads, Read, outcome_of
 from ftray.features.durable.log.records import DurableLog, JournalEntry, Reply, size_of
 from ftray.owner.references.objects import location_of
 from ftray.owner.shell.runtime.state import Runtime
@@ -119,7 +119,9 @@ class Journaling:
                 "declare only that method so",
             )
         elif call.repeats:
-            entry = journal.entries.get(call.repeats)
+            if (entry := journal.entries.get(call.repeats)) is not None and entry.outcome:
+                call.expected = entry.outcome
+                return False
             call.refs = self._kept.refs.get(call.repeats)
             call.reply = (entry and entry.reply) or self._refusal(
                 message.method,
@@ -128,6 +130,18 @@ class Journaling:
                 "@ftray.method(idempotent=True) if a repetition is harmless, or raise the setting held_state_bytes_max",
             )
         return is_lost or bool(call.repeats)
+
+    def check_outcome(self, call: Call) -> None:
+        """Fails a read that has run again, unless its outcome is the `expected` one."""
+        if call.refs or _outcome_of(call) != call.expected:
+            call.large = call.refs = None
+            call.reply = self._refusal(
+                call.message.method,
+                "would show changes that an earlier attempt has made after the same call. The actor no longer has the "
+                f"first result: it keeps {self._large_reads.bytes_max >> 20} MiB of reads. Save progress, or raise the "
+                "setting held_state_bytes_max. If the present result will do, declare the method with "
+                "@ftray.method(read_only=True)",
+            )
 
     def _refusal(self, method: str, why: str) -> Reply:
         return Reply(error=error_payload(RepeatedCallError(f"this call of {self._class_name}.{method} {why}")))
@@ -154,12 +168,10 @@ class Journaling:
             is_required = not is_unchanged and (is_known or call.has_submitted or method not in self._readers)
             if message.key and not is_required:
                 self._unchanged.add(call.key)
-            if not call.digest or (is_unchanged and call.refs):
+            if not call.digest or call.repeats or (is_unchanged and call.refs):
                 continue
             bytes_max = self._large_reads.bytes_max if is_unchanged else self.journal.bytes_max
             reply = _whole_reply(call, bytes_max) if call.large else call.reply
-            if is_unchanged and reply is None:
-                continue
             key = call.key + b"%d" % message.attempt if message.attempt else call.key
             pinned_bytes = 0
             if call.refs and reply is not None:
@@ -170,11 +182,13 @@ class Journaling:
             entry = JournalEntry(holder.key, call.digest, method, reply, is_required, pinned_bytes, (), is_unchanged)
             if message.caller[-1]:
                 entry.is_cleanup, entry.has_submitted = True, call.has_submitted
-            if is_unchanged and size_of(reply or b"") > LARGE_BYTES:
-                self._large_reads.add(holder, key, entry)
+            if is_unchanged and reply is None:
+                entry.outcome = _outcome_of(call)
+            elif is_unchanged and size_of(reply or b"") > LARGE_BYTES:
+                _add_reads(entries, self._large_reads.add(holder, key, entry))
                 continue
-            for reader, its_key, read in self._large_reads.take_before(holder) if self._large_reads.waiting else ():
-                entries.setdefault(reader, {})[its_key] = read
+            if self._large_reads.waiting:
+                _add_reads(entries, self._large_reads.take_before(holder))
             if holder not in entries:
                 entries[holder] = {}
             entries[holder][key] = entry
@@ -226,6 +240,16 @@ class Journaling:
                 if count > query.reused.get(function, 0):
                     found.append(f"the calls of {self._class_name} from {function} with its earlier arguments")
         reply(found[0].encode(errors="replace") if found else b"")
+
+
+def _add_reads(entries: dict[Holder, dict[bytes, JournalEntry]], reads: list[Read]) -> None:
+    for reader, key, entry in reads:
+        entries.setdefault(reader, {})[key] = entry
+
+
+def _outcome_of(call: Call) -> bytes:
+    large = call.large or {}
+    return outcome_of(call.reply, lambda at: large[at].chunks() if at in large else ())
 
 
 def _whole_reply(call: Call, bytes_max: int) -> Reply | None:

@@ -336,7 +336,9 @@ class DurableMode:
             self._quick.add(message.method)
         else:
             self._quick.discard(message.method)
-        if not (reads or call.repeats) or self._runner.changed:
+        if call.expected and call.was_invoked:
+            self._journaling.check_outcome(call)
+        if not (reads or call.repeats) or call.expected or self._runner.changed:
             self._written = True
         elif reads and self._is_plain_read(call):
             self._answer_read(call)

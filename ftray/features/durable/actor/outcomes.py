@@ -50,6 +50,8 @@ class Call(IncomingCall, eq=False):
     """As in `JournalEntry`; empty if the call gets none."""
     repeats: bytes = b""
     """The key of the journal's entry whose outcome it gets."""
+    expected: bytes = b""
+    """The digest of that outcome, if the entry has no more of it. The call then runs."""
     has_submitted: bool = False
     """Whether the method has made calls, tasks or objects, or has asked for its id to send a request."""
     has_only_read: bool = False

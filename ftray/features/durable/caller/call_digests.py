@@ -64,7 +64,7 @@ class _Flattener(pickle.Pickler):
 def digest_of_call(label: str, args: Sequence[Any], kwargs: dict[str, Any], name_of: NameOf = bytes) -> bytes:
     """`label` names the method."""
     if not kwargs and SCALARS.issuperset(map(type, args)):
-        return xxh3_64_digest(marshal.dumps((label, args), MARSHAL_VERSION))
+        return xxh3_64_digest(marshal.dumps((label, tuple(args)), MARSHAL_VERSION))
     call: Any = label, args, kwargs
     try:
         encoded = _encode(call)

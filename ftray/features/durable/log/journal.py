@@ -21,6 +21,8 @@ Rules
 - A caller neither repeats nor misses the calls that its saved progress skips.
 - Beyond `calls_max`, the oldest entries are *lost*. Their last holder remembers that, and its rivals' calls of those
   methods are refused. Large outcomes have a budget of their own, and so have reads.
+- Beyond their budget, reads keep only the digests of their outcomes. A repetition then runs, and must give the same.
+  When these are dropped too, a series of equal reads with different outcomes leaves one entry that nothing matches.
 
 Rejected: freeing entries when progress is saved (a reconstruction, or the retry of a parent, starts without that
 progress); matching by position (threads and coroutines make their calls in another order each time); running all calls
@@ -41,6 +43,7 @@ from xxhash import xxh3_64_digest
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
 from ftray.features.durable.log.journal_holders import OPENING_CALLS, UNOBSERVABLE, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
+from ftray.features.durable.log.large_reads import reduced
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
 
 EVICTED_SHARE = 16
@@ -48,6 +51,8 @@ EVICTED_SHARE = 16
 READ_SHARE = 4
 """Reads may add this fraction to `calls_max` and `bytes_max`."""
 _ANYWHERE = 0, 1 << 32
+_GAP = b"gap"
+"""The outcome of a read that stands for a dropped series."""
 
 
 class Journal:
@@ -307,9 +312,9 @@ class Journal:
             self.replace_reply(next(iter(self._counted)), None)
         if (excess := len(self.entries) - len(self._reads) - self.calls_max) > 0:
             changes = filterfalse(self._reads.__contains__, self.entries)
-            self._evict(changes, excess + self.calls_max // EVICTED_SHARE)
-        while self._reads_bytes * READ_SHARE > self.bytes_max:
-            self._evict(self._reads, len(self._reads) // EVICTED_SHARE + 1)
+            self._evict(self._oldest(changes, excess + self.calls_max // EVICTED_SHARE))
+        if self._reads_bytes * READ_SHARE > self.bytes_max:
+            self._trim_reads(self.bytes_max // READ_SHARE * (EVICTED_SHARE - 1) // EVICTED_SHARE)
 
     def _replace_poll(self, holder: Holder, key: bytes, digest: bytes) -> None:
         level = holder.matched[-1]
@@ -341,8 +346,9 @@ class Journal:
 
     def _count(self, key: bytes, entry: JournalEntry) -> None:
         if entry.is_read:
-            self._reads[key] = size = max(self.bytes_max // self.calls_max, size_of(entry.reply or b""))
-            self._reads_bytes += size
+            size = max(self.bytes_max // self.calls_max, size_of(entry.reply or b""))
+            self._reads_bytes += size - self._reads.get(key, 0)
+            self._reads[key] = size
         elif (reply := entry.reply) is not None and (type(reply) is not bytes or len(reply) > SMALL_BYTES):
             self._counted[key] = size = size_of(reply) + entry.pinned_bytes
             self._counted_bytes += size
@@ -367,9 +373,34 @@ class Journal:
 
     # --- the bound ---------------------------------------------------------------------------------------------------
 
-    def _evict(self, oldest_first: Iterable[bytes], count: int) -> None:
+    def _trim_reads(self, size_bytes: int) -> None:
+        for key in [key for key, size in self._reads.items() if size > self.bytes_max // self.calls_max]:
+            if self._reads_bytes > size_bytes and (entry := self.entries[key]).reply is not None:
+                self._replace_read(key, reduced(entry))
+        while self._reads_bytes > size_bytes:
+            keys = self._oldest(self._reads, len(self._reads) // EVICTED_SHARE + 1)
+            gaps = self._ends_of_varying_series(keys)
+            for key in gaps:
+                self._replace_read(key, replace(self.entries[key], reply=None, outcome=_GAP))
+            self._evict([key for key in keys if key not in gaps])
+
+    def _replace_read(self, key: bytes, entry: JournalEntry) -> None:
+        self._table.set(key, entry)
+        self._count(key, entry)
+
+    def _ends_of_varying_series(self, keys: list[bytes]) -> set[bytes]:
+        """The last of each caller's equal reads, if they have had different outcomes."""
+        series: dict[tuple[bytes, bytes], list[tuple[bytes, object]]] = defaultdict(list)
+        for key in keys:
+            entry = self.entries[key]
+            series[entry.holder, entry.digest].append((key, entry.outcome or entry.reply))
+        return {reads[-1][0] for reads in series.values() if any(each != reads[0][1] for _, each in reads)}
+
+    def _oldest(self, oldest_first: Iterable[bytes], count: int) -> list[bytes]:
         evictable = (x for x in oldest_first if position_of_call(x)[1] >= OPENING_CALLS or self._has_few_siblings(x))
-        keys = list(islice(evictable, count)) or list(islice(oldest_first, count))
+        return list(islice(evictable, count)) or list(islice(oldest_first, count))
+
+    def _evict(self, keys: list[bytes]) -> None:
         losers: dict[Holder, dict[str, list[bytes]]] = defaultdict(partial(defaultdict, list))
         for key in keys:
             entry = self.entries[key]

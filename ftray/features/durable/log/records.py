@@ -91,6 +91,8 @@ class JournalEntry(msgspec.Struct, array_like=True, gc=False):
     """Each call that holds it was made while an exception was handled."""
     has_submitted: bool = False
     """For a cleanup: whether its method has made calls or tasks."""
+    outcome: bytes = b""
+    """For a read without its reply: the digest of that."""
 
 
 class JournalCaller(msgspec.Struct, array_like=True, gc=False):
