@@ -427,11 +427,11 @@ class Journal:
 
     # --- freeing -----------------------------------------------------------------------------------------------------
 
-    def questions(self) -> set[Level]:
+    def questions(self) -> list[Level]:
         """The levels whose end would free something. A holder's entries last as long as its outermost level, but its
         losses can pass to a caller's parent once the innermost has ended."""
         levels = (holder.unfinished[0 if holder.held else -1 :][:1] for holder in self.holders.values())
-        return {level for each in levels for level in each}
+        return list(dict.fromkeys(level for each in levels for level in each))
 
     def has_unused_holders(self) -> bool:
         return not all(holder.held or holder.lost for holder in self.holders.values())
