@@ -12,6 +12,7 @@ from ftray.base.serialization.codec import NONE_PICKLED
 from ftray.base.wire.ancestry import ANCESTRY_BYTES_MAX, Caller, Kind, Level, ancestry_of, encode, levels_of
 from ftray.features.durable.log.journal import Journal
 from ftray.features.durable.log.journal_holders import OPENING_CALLS
+from ftray.features.durable.log.large_reads import outcome_of
 from ftray.features.durable.log.records import DurableLog, JournalEntry
 
 PARENT = bytes(16)
@@ -50,6 +51,10 @@ def level_of(parent, task_id, attempt):
     return Level(parent, task_id, children_prefix(task_id, attempt), Kind.TASK, b"owner", "there", attempt > 0)
 
 
+def id_of(level, number):
+    return level.run + number.to_bytes(4, "little")
+
+
 @given(st.lists(CALLS, min_size=1, max_size=3), st.sampled_from([3, 1_000]), st.data())
 def test_calls_take_effect_once_in_any_interleaving_of_attempts(subtasks, calls_max, data):
     """A parent has up to three attempts, and so has each of its subtasks. Only the last of each is sure to finish."""
@@ -84,13 +89,48 @@ def test_calls_take_effect_once_in_any_interleaving_of_attempts(subtasks, calls_
     assert not callee.journal.holders and not callee.log.tables_bytes
 
 
+@given(st.integers(1, 300), st.integers(1, 300), st.sampled_from([0, 3_000, 20_000]))
+def test_a_repeated_read_gets_its_first_outcome_or_fails(steps, period, padding_bytes):
+    """Each step reads a value and changes the actor. The value changes after each `period` steps."""
+
+    def value_at(step):
+        return b"%d" % (step // period) + bytes(padding_bytes)
+
+    journal = Callee(calls_max=400).journal
+    first, second = (level_of(b"", PARENT, attempt) for attempt in range(2))
+    holder = journal.holder(encode(Caller(encode(first))))
+    for step in range(steps):
+        read = JournalEntry(holder.key, b"r" * 8, "read", value_at(step), False, is_read=True)
+        change = JournalEntry(holder.key, b"c" * 8, "change", NONE_PICKLED)
+        journal.add(holder, {id_of(first, 2 * step): read, id_of(first, 2 * step + 1): change})
+
+    holder = journal.holder(encode(Caller(encode(second))))
+    present = value_at(steps - 1)
+    for step in range(steps):
+        entry = journal.entries.get(journal.find(holder, "read", b"r" * 8, has_arguments=False))
+        if entry is not None and entry.outcome not in (b"", outcome_of(present)):
+            assert value_at(0) != present, "a read of a constant is never refused"
+            return
+        assert ((entry and entry.reply) or present) == value_at(step)
+        assert journal.find(holder, "change", b"c" * 8, has_arguments=False)
+
+
+def test_the_questions_are_in_the_order_of_their_callers():
+    """The order of a set would differ between two simulated runs of one seed."""
+    callee = Callee(calls_max=100)
+    levels = [level_of(b"", bytes([number]) * 16, 0) for number in range(20)]
+    for level in levels:
+        callee.call(encode(Caller(encode(level))), id_of(level, 0), b"a" * 8)
+    assert list(callee.journal.questions()) == levels
+
+
 def test_a_full_journal_keeps_the_first_calls_of_a_busy_caller():
     callee = Callee(calls_max=100)
     first, second = (level_of(b"", PARENT, attempt) for attempt in range(2))
 
     def call(level, number):
         caller = encode(Caller(ancestry_of(level)))
-        return callee.call(caller, level.run + number.to_bytes(4, "little"), number.to_bytes(8, "little"))
+        return callee.call(caller, id_of(level, number), number.to_bytes(8, "little"))
 
     assert all(call(first, number) for number in range(300))
     assert [call(second, number) for number in range(OPENING_CALLS + 1)] == [True] * OPENING_CALLS + [False]

@@ -22,7 +22,7 @@ Rules
 - Beyond `calls_max`, the oldest entries are *lost*. Their last holder remembers that, and its rivals' calls of those
   methods are refused. Large outcomes have a budget of their own, and so have reads.
 - Beyond their budget, reads keep only the digests of their outcomes. A repetition then runs, and must give the same.
-  When these are dropped too, a series of equal reads with different outcomes leaves one entry that nothing matches.
+  When these are dropped too, one entry stays for each *series*, which is a caller's reads with one digest.
 
 Rejected: freeing entries when progress is saved (a reconstruction, or the retry of a parent, starts without that
 progress); matching by position (threads and coroutines make their calls in another order each time); running all calls
@@ -43,7 +43,7 @@ from xxhash import xxh3_64_digest
 from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
 from ftray.features.durable.log.journal_holders import OPENING_CALLS, UNOBSERVABLE, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
-from ftray.features.durable.log.large_reads import reduced
+from ftray.features.durable.log.large_reads import outcome_of, reduced
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
 
 EVICTED_SHARE = 16
@@ -51,8 +51,8 @@ EVICTED_SHARE = 16
 READ_SHARE = 4
 """Reads may add this fraction to `calls_max` and `bytes_max`."""
 _ANYWHERE = 0, 1 << 32
-_GAP = b"gap"
-"""The outcome of a read that stands for a dropped series."""
+_VARIED = b"varied"
+"""The outcome of a dropped series of reads that have differed. No repetition has it."""
 
 
 class Journal:
@@ -379,22 +379,25 @@ class Journal:
                 self._replace_read(key, reduced(entry))
         while self._reads_bytes > size_bytes:
             keys = self._oldest(self._reads, len(self._reads) // EVICTED_SHARE + 1)
-            gaps = self._ends_of_varying_series(keys)
-            for key in gaps:
-                self._replace_read(key, replace(self.entries[key], reply=None, outcome=_GAP))
-            self._evict([key for key in keys if key not in gaps])
+            stand_ins = self._stand_ins(keys)
+            for key, outcome in stand_ins.items():
+                self._replace_read(key, replace(self.entries[key], reply=None, outcome=outcome))
+            self._evict([key for key in keys if key not in stand_ins])
 
     def _replace_read(self, key: bytes, entry: JournalEntry) -> None:
         self._table.set(key, entry)
         self._count(key, entry)
 
-    def _ends_of_varying_series(self, keys: list[bytes]) -> set[bytes]:
-        """The last of each caller's equal reads, if they have had different outcomes."""
-        series: dict[tuple[bytes, bytes], list[tuple[bytes, object]]] = defaultdict(list)
-        for key in keys:
-            entry = self.entries[key]
-            series[entry.holder, entry.digest].append((key, entry.outcome or entry.reply))
-        return {reads[-1][0] for reads in series.values() if any(each != reads[0][1] for _, each in reads)}
+    def _stand_ins(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        """Chooses among some reads the last of each series, to stand for the others. Returns the outcomes that their
+        repetitions must have. It chooses none if that would leave too few to drop."""
+        last = {(self.entries[key].holder, self.entries[key].digest): key for key in keys}
+        outcomes: dict[bytes, list[bytes]] = defaultdict(list)
+        for entry in map(self.entries.__getitem__, self._reads):
+            if (key := last.get((entry.holder, entry.digest))) is not None:
+                outcomes[key].append(entry.outcome or outcome_of(entry.reply or b""))
+        chosen = {key: each[0] if len(set(each)) == 1 else _VARIED for key, each in outcomes.items() if len(each) > 1}
+        return chosen if 2 * len(chosen) <= len(keys) else {}
 
     def _oldest(self, oldest_first: Iterable[bytes], count: int) -> list[bytes]:
         evictable = (x for x in oldest_first if position_of_call(x)[1] >= OPENING_CALLS or self._has_few_siblings(x))
