@@ -756,7 +756,8 @@ class NotInitializedError(InternalError, RuntimeError):
 
 
 class AlreadyInitializedError(FtrayError, RuntimeError):
-    """`ftray.init()` was called already. Call `ftray.shutdown()` first, or pass `ignore_reinit_error=True`."""
+    """A session is running, from `ftray.init()` or from an earlier call that needed one, such as a pool's on a cluster.
+    Call `ftray.init()` before that, call `ftray.shutdown()` first, or pass `ignore_reinit_error=True`."""
 
 
 class ForeignRefError(FtrayError, ValueError):
