@@ -62,7 +62,7 @@ def test_a_purchase_finds_a_mistake(plant, caller, symptom):
 def test_a_purchase_finds_a_forgotten_read():
     training = scenario(("trainer",), padding=200_000)
     assert run_scenario(training).ok
-    forgetful = partial(skip, LargeReads, "add")
+    forgetful = partial(skip, LargeReads, "add", [])
     assert "has delivered []" in run_scenario(training, prepare=forgetful).message
 
 
