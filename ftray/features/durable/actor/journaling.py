@@ -137,9 +137,10 @@ class Journaling:
             call.large = call.refs = None
             call.reply = self._refusal(
                 call.message.method,
-                "would show changes that an earlier attempt has made after the same call. The actor no longer has the "
-                f"first result: it keeps {self._large_reads.bytes_max >> 20} MiB of reads. Save progress, or raise the "
-                "setting held_state_bytes_max. If the present result will do, declare the method with "
+                "may give another result than it did in an earlier attempt, which has changed the actor since. The "
+                f"actor no longer has the first result: it keeps {self.journal.calls_max // READ_SHARE:,} reads and "
+                f"{self._large_reads.bytes_max >> 20} MiB of them. Save progress, or raise the settings "
+                "journal_calls_max and held_state_bytes_max. If the present result will do, declare the method with "
                 "@ftray.method(read_only=True)",
             )
 
