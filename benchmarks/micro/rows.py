@@ -281,7 +281,12 @@ ROWS: tuple[Row, ...] = (
     ),
     _of_ours("checkpoint-open", "a watched open", "µs", "checkpoints:watched_open", limit=30),
     _of_ours(
-        "checkpoint-parquet", "2,000 Parquet files aggregated, watched", "s", "checkpoints:parquet_pipeline", repeats=3
+        "checkpoint-parquet",
+        "2,000 Parquet files aggregated, watched",
+        "s",
+        "checkpoints:parquet_pipeline",
+        repeats=3,
+        needs="pandas",
     ),
     _of_ours(
         "checkpoint-parquet-unwatched",
@@ -289,6 +294,7 @@ ROWS: tuple[Row, ...] = (
         "s",
         "checkpoints:unwatched_parquet_pipeline",
         repeats=3,
+        needs="pandas",
     ),
     _of_ours(
         "checkpoint-memory",
