@@ -28,7 +28,7 @@ import traceback
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import compress
+from itertools import compress, filterfalse
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -43,6 +43,8 @@ _FILE: Any = io.IOBase.__base__
 _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
 _KEPT = (ModuleType, FunctionType, type, str, bytes, int, float, type(None), os.PathLike, logging.Logger)
 """Finalisers may still need globals of these types."""
+_RUNTIME_MODULES = frozenset(sys.modules)
+"""A worker imports this module before any of the user's. A look at each of these would copy its pages."""
 
 
 def wait_for_threads() -> None:
@@ -100,7 +102,8 @@ def release_in_order(release: Callable[[], None]) -> None:
 
 def _release_users_modules() -> None:
     """As an interpreter does, collects the modules with their globals intact, and then empties those that are left."""
-    names = [name for name, module in list(sys.modules.items()) if _is_users(name, module)]
+    later = list(filterfalse(_RUNTIME_MODULES.__contains__, sys.modules))
+    names = [name for name in later if _is_users(name, sys.modules.get(name))]
     if not names:
         return
     anchors = [_anchor(vars(sys.modules.pop(name))) for name in reversed(names)]
