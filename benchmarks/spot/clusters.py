@@ -11,6 +11,7 @@ import importlib
 import itertools
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +24,8 @@ from ftray.base.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT
 HEAD_STORE_BYTES = 1_000_000_000
 WORKER_STORE_BYTES = 500_000_000
 FAILURES_MAX = 1_000_000
+RAY_NODES_MAX = 10_000
+"""Ray numbers its nodes' sockets only up to `tempfile.TMP_MAX`, which is 20 in recent versions of Python."""
 Add = Callable[[int, int], int]
 """Calls a counter with a sequence number and an amount, and returns its total."""
 
@@ -224,6 +227,7 @@ def started(system: str, is_labelled: bool) -> Iterator[Cluster]:
         import ray.cluster_utils
 
         head["include_dashboard"] = False
+        tempfile.TMP_MAX = RAY_NODES_MAX
         # Ray's exit hooks are signal handlers, which the threads that add workers cannot set.
         cluster = ray.cluster_utils.Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
         ray.init(address=cluster.address)
