@@ -227,7 +227,7 @@ def started(system: str, is_labelled: bool) -> Iterator[Cluster]:
         import ray.cluster_utils
 
         head["include_dashboard"] = False
-        tempfile.TMP_MAX = RAY_NODES_MAX
+        tempfile.TMP_MAX = RAY_NODES_MAX  # type: ignore[misc]
         # Ray's exit hooks are signal handlers, which the threads that add workers cannot set.
         cluster = ray.cluster_utils.Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
         ray.init(address=cluster.address)
