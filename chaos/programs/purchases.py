@@ -9,6 +9,8 @@ is one start of a job that the simulator may restart. The result lists an order 
 ticket or count too many or too few. One caller buys only under a reservation, which its failed attempt has released.
 Another holds a placement group and a CPU while it awaits the subtask that buys, so a crash must free the group.
 A third buys only after a task has trained a model, from whose reads its retry must compute the same changes.
+A fourth buys only after a task has read more than the actor keeps: its retry must get the same series, or an error.
+A fifth passes an array whose padding differs in each attempt.
 """
 
 from __future__ import annotations
@@ -21,6 +23,9 @@ from chaos.programs import steps as s
 
 if TYPE_CHECKING:
     from random import Random
+
+OBSERVER_SETTINGS = {"held_state_bytes_max": 96_000_000}
+"""Leaves a durable actor room for the outcomes of a shop, but only for 750 KB of reads. The observer makes more."""
 
 SOURCE = """\
 class Shop:
@@ -39,7 +44,7 @@ class Shop:
         self.sales.append(order)
         return order, bytes(size)
 
-    def count(self, amount):
+    def count(self, amount, note):
         self.counted += amount
 
     def close(self, orders):
@@ -69,16 +74,16 @@ def attempt():
     return ftray.get_runtime_context().get_attempt_number() or 0
 
 
-def buy(step, shop, orders, size):
+def buy(step, shop, orders, size, note=None):
     for order in orders:
         ftray.get([shop.summary.remote() for _ in range(2 - min(attempt(), 2))])
         assert ftray.get(shop.sell.remote(step, order, shop.ticket.remote(), size)) == (order, bytes(size))
-        ftray.get(shop.count.remote(1))
+        ftray.get(shop.count.remote(1, note))
         report(step + 1)
 
 
 def buy_and_fail(step, shop, orders, size, work):
-    works = dict(subtasks=buy_in_subtasks, progress=buy_with_progress, actor=buy_in_new_actor)
+    works = dict(subtasks=buy_in_subtasks, progress=buy_with_progress, actor=buy_in_new_actor, array=buy_with_array)
     works.get(work, buy)(step, shop, orders, size)
     if len(orders) % 2:
         ftray.get(shop.close.remote(orders))
@@ -97,6 +102,14 @@ def buy_with_progress(step, shop, orders, size):
         buy(step, shop, orders[done : done + 1], size)
         if not done % 2:
             ftray.save_progress(done + 1)
+
+
+def buy_with_array(*args):
+    import numpy
+
+    note = numpy.frombuffer(bytearray([attempt()]) * 16, numpy.dtype("i1, f8", align=True))
+    note["f0"] = note["f1"] = 1
+    buy(*args, note)
 
 
 def reserve(shop):
@@ -164,6 +177,26 @@ def buy_trained(step, shop, orders, size):
         buy(step, shop, orders, size)
 
 
+def observe(model, count):
+    series = []
+    for _ in range(count):
+        series.append(ftray.get(model.read.remote())[0])
+        ftray.get(model.apply.remote(1))
+    1 // attempt()
+    return series
+
+
+def buy_observed(step, shop, orders, size):
+    model = ftray.remote(durable=True)(Learner).remote(40_000 if size else 30_000)
+    task = ftray.remote(num_cpus=0, max_retries=-1, retry_exceptions=[ZeroDivisionError])(observe)
+    try:
+        if ftray.get(task.remote(model, 27)) != list(range(27)):
+            return
+    except ftray.exceptions.RepeatedCallError:
+        pass
+    buy(step, shop, orders, size)
+
+
 class Buyer:
     def run(self, work, *args):
         return work(*args)
@@ -181,6 +214,8 @@ def start_purchase(caller, *args):
         return ftray.put(buy_reserved(*args))
     if caller == "trainer":
         return ftray.put(buy_trained(*args))
+    if caller == "observer":
+        return ftray.put(buy_observed(*args))
     if caller == "group":
         return ftray.remote(max_retries=-1)(buy_in_group).remote(*args)
     if caller == "method":
@@ -222,6 +257,12 @@ def with_purchase(rng: Random, program: s.Program) -> s.Program:
     )
     shape = replace(program.shape, checkpoints=program.shape.checkpoints or "checkpointed" in callers)
     return s.Program(shape, (*program.steps, step))
+
+
+def settings_for(program: s.Program) -> dict[str, int]:
+    """The settings under which the program's purchase reaches the limits that it tests."""
+    is_observed = any(isinstance(step, s.Purchase) and "observer" in step.callers for step in program.steps)
+    return OBSERVER_SETTINGS if is_observed else {}
 
 
 def line_of(step: s.Purchase) -> str:

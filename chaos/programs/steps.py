@@ -435,7 +435,7 @@ class Billing(_Step, frozen=True):
 
 Buyer = Literal[
     "driver", "task", "subtasks", "progress", "checkpointed", "method", "actor", "durable", "reserver", "group",
-    "trainer",
+    "trainer", "observer", "array",
 ]  # fmt: skip
 
 

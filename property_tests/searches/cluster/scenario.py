@@ -30,7 +30,7 @@ from chaos.programs.billing import with_billing
 from chaos.programs.consumptions import with_consumption
 from chaos.programs.drills import with_drill
 from chaos.programs.inferences import with_inference
-from chaos.programs.purchases import with_purchase
+from chaos.programs.purchases import settings_for, with_purchase
 from chaos.programs.relays import with_relay
 from chaos.programs.shuffles import with_shuffle
 from chaos.programs.steps import Actor, Call, Drop
@@ -131,6 +131,7 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         faults = fault_drawing.add_faults_at_billing(billing, program, faults, choices.groups)
     elif shape.durable and (purchase := varied.get("purchase")):
         program = with_purchase(purchase, program)
+        layout = replace(layout, settings={**layout.settings, **settings_for(program)})
         faults = fault_drawing.add_faults_at_purchase(purchase, program, faults, choices.groups)
     if shuffle := varied.get("shuffle"):
         program = with_shuffle(shuffle, program)

@@ -8,8 +8,11 @@ import pytest
 from support.plants.cluster_plants import skip
 
 from chaos.programs import Program, Shape
+from chaos.programs.purchases import settings_for
 from chaos.programs.steps import Purchase
 from ftray.chaos.faults import Fault
+from ftray.features.durable.actor.journaling import Journaling
+from ftray.features.durable.caller import call_digests
 from ftray.features.durable.caller.repetitions import Repetitions
 from ftray.features.durable.log.journal import Journal
 from ftray.features.durable.log.large_reads import LargeReads
@@ -24,13 +27,13 @@ pytestmark = pytest.mark.heavy
 def scenario(callers, *faults, padding=0):
     step = Purchase(1, count=3 * len(callers), padding=padding, callers=callers)
     program = Program(Shape(nodes=2, scarce="", durable=True, checkpoints="checkpointed" in callers), (step,))
-    return Scenario(seed=0, layout=Layout(), faults=faults, program=program)
+    return Scenario(seed=0, layout=Layout(settings=settings_for(program)), faults=faults, program=program)
 
 
 @pytest.mark.parametrize(
     ("kind", "callers"),
     [
-        ("kill_worker", ("task", "subtasks", "method", "durable")),
+        ("kill_worker", ("task", "subtasks", "method", "durable", "array")),
         ("kill_driver", ("driver", "progress", "actor", "checkpointed", "reserver")),
     ],
 )
@@ -52,8 +55,9 @@ def trust_undone_calls():
         (partial(skip, Repetitions, "ancestry_in", b""), "subtasks", "has delivered [0, 0, 1, 1, 2, 2]"),
         (partial(skip, Repetitions, "on_progress_loaded"), "progress", "RepeatedCallError"),
         (trust_undone_calls, "reserver", "has delivered []"),
+        (partial(skip, call_digests, "content_of"), "array", "RepeatedCallError"),
     ],
-    ids=["no journal", "no ancestry", "no position", "no cleanup"],
+    ids=["no journal", "no ancestry", "no position", "no cleanup", "padding counts"],
 )
 def test_a_purchase_finds_a_mistake(plant, caller, symptom):
     assert symptom in run_scenario(scenario((caller,)), prepare=plant).message
@@ -64,6 +68,14 @@ def test_a_purchase_finds_a_forgotten_read():
     assert run_scenario(training).ok
     forgetful = partial(skip, LargeReads, "add", [])
     assert "has delivered []" in run_scenario(training, prepare=forgetful).message
+
+
+@pytest.mark.parametrize("padding", [0, 1], ids=["small", "large"])
+def test_a_purchase_finds_a_read_that_shows_later_changes(padding):
+    observing = scenario(("observer",), padding=padding)
+    assert run_scenario(observing).ok
+    unchecked = partial(skip, Journaling, "check_outcome")
+    assert "has delivered []" in run_scenario(observing, prepare=unchecked).message
 
 
 def test_a_purchase_finds_the_group_of_a_dead_task():
