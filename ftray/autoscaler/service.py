@@ -58,7 +58,10 @@ _SURVEYED = (Table.NODES, Table.ACTORS, Table.PLACEMENT_GROUPS)
 
 
 class AutoscalerService:
-    """Calls `on_failed(reason)` when it can't go on; its host then closes it."""
+    """Calls `on_failed(reason)` when it can't go on; its host then closes it.
+
+    While it is paused, it announces its node types, so that work waits for them, but decides nothing.
+    """
 
     def __init__(
         self,
@@ -69,6 +72,7 @@ class AutoscalerService:
         history: HistoryWriter,
         create: CreateProvider | None,
         on_failed: Callable[[str], None],
+        is_paused: bool,
     ) -> None:
         self._server = server
         self._leader = leader
@@ -77,6 +81,7 @@ class AutoscalerService:
         self._history = history
         self._create = create or create_provider
         self._on_failed = on_failed
+        self._is_paused = is_paused
         self._reactor = server.reactor
         self._replica = server.replica
         self._nodes = NodeLinks(self._reactor, info, self._step_soon)
@@ -92,6 +97,10 @@ class AutoscalerService:
 
     def start(self) -> None:
         self._guarded(self._start)()
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self._step_soon()
 
     def close(self) -> None:
         self._closed = True
@@ -196,7 +205,7 @@ class AutoscalerService:
         self._step_later(min(STEP_MS + size * STEP_MS_EACH, STEP_MAX_MS))
 
     def _step(self) -> None:
-        if (scaler := self._scaler) is None:
+        if (scaler := self._scaler) is None or self._is_paused:
             return
         if self._token != self._reactor.token:
             self._open_provider(scaler.stored)

@@ -1,6 +1,9 @@
 """Starts the autoscaler on a head while it leads a cluster that has one.
 
 Role: shell, under the reactor's lock. Without a stored configuration it imports nothing of the autoscaler.
+
+Rule: a head that was started with a configuration pauses the autoscaler until the GCS has that one. A head can lead
+seconds before it has joined, and would launch machines with a former image meanwhile.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ STORE_WAIT_MS = 10_000.0
 
 
 class AutoscalerHost(FailsAlone, GcsObserver):
-    def __init__(self, server: GcsServer, services: Services, info: NodeInfo, history: HistoryWriter) -> None:
+    def __init__(
+        self, server: GcsServer, services: Services, info: NodeInfo, history: HistoryWriter, will_store: bool
+    ) -> None:
+        self._will_store = will_store
         self._services = services
         self._info = info
         self._history = history
@@ -67,9 +73,16 @@ class AutoscalerHost(FailsAlone, GcsObserver):
         if not self._info.address:
             raise FtrayError("a head with an autoscaler needs a port, at which its nodes join")
         results: list[Result] = []
+
+        def on_result(result: Result) -> None:
+            results.append(result)
+            self._will_store = False
+            if self._service is not None:
+                self._service.resume()
+
         with self._services.locked():
             records.check_replacement(self._server.replica.state.store.kv.values(), stored.spec)
-            gcs.command(KvPut(AUTOSCALER, records.SPEC_KEY, records.encode(stored)), results.append)
+            gcs.command(KvPut(AUTOSCALER, records.SPEC_KEY, records.encode(stored)), on_result)
         if await self._services.wait_until(lambda: results, STORE_WAIT_MS) and not results[0].ok:
             raise FtrayError(f"the GCS refused the configuration of the autoscaler: {results[0].message}")
 
@@ -103,6 +116,7 @@ class AutoscalerHost(FailsAlone, GcsObserver):
                 self._history,
                 self.create_provider,
                 self._on_failed,
+                is_paused=self._will_store,
             )
             self._service.start()
 

@@ -61,7 +61,9 @@ class NodeFeatures:
         if node.hosting is not None:
             from ftray.operations.node.autoscaler_host import AutoscalerHost
 
-            self.autoscaler = AutoscalerHost(node.hosting.server, raylet.services, node.info, raylet.history)
+            self.autoscaler = AutoscalerHost(
+                node.hosting.server, raylet.services, node.info, raylet.history, node.spec.autoscaling is not None
+            )
 
     async def start(self) -> None:
         if self.autoscaler is not None and self._node.spec.autoscaling is not None:

@@ -7,6 +7,7 @@ import time
 from functools import partial
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 from support.processes import wait_until
 from support.simulation import simulated
@@ -103,6 +104,25 @@ def test_a_request_is_a_floor_until_the_next_one(cluster):
             request_resources(**arguments)
     request_resources()
     shrink(cloud)
+
+
+@simulated(nodes=0, heads=3, driver_on_head=False)
+def test_restarted_heads_launch_nothing_from_their_former_cluster_file(cluster):
+    def with_image(image):
+        return replace(SPEC, node_types=(replace(CPU, min_nodes=1, options={"image": image}),))
+
+    cloud, _ = start(cluster, with_image("old"), rate_limited=1.0, call_ms=0.0)
+    heads = cluster.world.cluster.heads
+    for head in heads:
+        head.expects_exit = True
+        head.process.send_signal(signal.SIGKILL)
+    wait_until(lambda: not any(head.running for head in heads), 30, "the heads are gone")
+    cloud.faults = CloudFaults(call_ms=0.0)
+    for head in heads:
+        head.spec.autoscaling = to_builtins(with_image("new"))
+        head.start()
+    wait_until(cloud.existing, 60, "a launch")
+    assert [each.launch.node_type.options for each in cloud.instances] == [{"image": "new"}]
 
 
 @pytest.mark.heavy
