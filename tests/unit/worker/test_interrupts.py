@@ -430,6 +430,15 @@ def test_an_event_loop_sees_ctrl_c_once(driver: None, monkeypatch: pytest.Monkey
     assert calls == [1]
 
 
+def test_no_retry_is_sent_after_the_handler_has_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    senders: set[int] = set()  # The thread of an earlier test may still retry.
+    monkeypatch.setattr(system, "sleep", lambda seconds: interrupts.deliver_signals())
+    monkeypatch.setattr(system, "pthread_kill", lambda ident, signum: senders.add(threading.get_ident()))
+    interrupts.deferred[signal.SIGUSR1] = lambda signum, frame: None
+    interrupts._keep_retrying()
+    assert not interrupts.deferred and threading.get_ident() not in senders
+
+
 def test_ctrl_c_waits_for_what_trio_protects(driver: None) -> None:
     seen: list[Any] = []
 

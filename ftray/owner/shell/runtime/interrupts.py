@@ -196,9 +196,10 @@ def _keep_retrying() -> None:
 def _send_retry() -> None:
     system.sleep(_RETRY_S)
     main = system.main_thread()
-    if main.is_alive() and main.ident is not None:
+    # `deferred` is read last. Python prints an error if a needless signal arrives while trio closes its wakeup socket.
+    if main.is_alive() and (ident := main.ident) is not None and deferred:
         # Not the same signal: an event loop that watches signals would see it twice.
-        system.pthread_kill(main.ident, RETRY_SIGNAL)
+        system.pthread_kill(ident, RETRY_SIGNAL)
 
 
 _errands: list[Callable[[], None]] = []
