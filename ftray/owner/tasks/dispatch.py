@@ -983,6 +983,13 @@ class TaskDispatcher:
         if not lease.inflight and not lease.ending:
             self.give_back(lease)
 
+    def on_channel_closed(self, lease: Lease) -> None:
+        """Closes a lease whose tasks are settled later. Its worker has probably ended, so the demand stops counting it:
+        the raylet would replace it again and again, and lower priorities would starve."""
+        self.close(lease)
+        lease.cls.leases.pop(lease.lease_id, None)
+        self._replacing[lease.cls] = 0
+
     def give_back(self, lease: Lease) -> None:
         """Returns an idle lease to the raylet and lowers the demand to what is held and needed."""
         self._remove(lease)

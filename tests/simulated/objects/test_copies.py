@@ -234,6 +234,31 @@ def test_a_task_can_be_cancelled_while_its_result_waits_for_a_node(cluster, tmp_
     expect_copies(cluster, ref, 0)
 
 
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("next_cpus", [1, 0.75])
+@simulated(nodes=0, driver_cpus=1)
+def test_an_ended_worker_whose_result_waits_for_a_node_keeps_no_task_waiting(cluster, tmp_path, is_local, next_cpus):
+    runner = ftray.get_runtime_context().get_node_id() if is_local else id_of(cluster.add_node(1))
+    there = {"scheduling_strategy": NodeAffinitySchedulingStrategy(runner, soft=False), "max_retries": 0}
+    target = cluster.add_node(0)
+    copies = len(hosts(cluster))
+    ftray.put(1, copies=copies)
+    heal = isolate(cluster, target)
+
+    @ftray.remote(**there, copies=copies, max_calls=1, priority=1)
+    def make_and_exit():
+        note(tmp_path / "runs")
+        return value()
+
+    held = make_and_exit.remote()
+    wait_for_file(tmp_path / "runs")
+    assert not ftray.wait([held], timeout=0.5, fetch_local=False)[0]
+    assert ftray.get(ftray.remote(**there, num_cpus=next_cpus)(lambda: 7).remote(), timeout=1) == 7
+    assert not ftray.wait([held], timeout=0, fetch_local=False)[0]
+    heal()
+    assert ftray.get(held, timeout=LIMIT_S) == value()
+
+
 @simulated(nodes=3)
 def test_copies_outlive_the_node_of_their_owner_and_are_restored(cluster, tmp_path):
     node = cluster.add_node(resources=PLACES)

@@ -68,7 +68,7 @@ class CopiedResults:
     def on_closed(self, lease: Lease, handle: Callable[[], None]) -> None:
         """Holds the end of a channel behind its results. A result with references is lost with its worker, since a
         borrower poll would not find them here."""
-        self._runtime.state.dispatcher.close(lease)
+        self._runtime.state.dispatcher.on_channel_closed(lease)
         if any(_has_references(each.message) for each in self._held.results(lease)):
             self.give_up(lease)
         self._held.add(lease, _Event(None, handle)).release()
