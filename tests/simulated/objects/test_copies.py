@@ -10,6 +10,7 @@ from support.simulated.copies import LIMIT_S, PLACES, THERE, copy_hosts, expect_
 from support.simulation import id_of, simulated
 
 import ftray
+from ftray.api.entry import running_core
 from ftray.base.wire.placement import DRIVER_NODE_LABEL
 from ftray.exceptions import CopiesUnavailableError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -232,6 +233,30 @@ def test_a_task_can_be_cancelled_while_its_result_waits_for_a_node(cluster, tmp_
     with pytest.raises(ftray.exceptions.TaskCancelledError):
         ftray.get(ref, timeout=LIMIT_S)
     expect_copies(cluster, ref, 0)
+
+
+@simulated(nodes=0)
+def test_the_held_item_of_an_attempt_that_lost_its_race_is_freed_when_its_node_dies(cluster):
+    runner = cluster.add_node(resources=PLACES)
+    first_id = id_of(runner)
+    target = cluster.add_node()
+    ftray.put(1, copies=3)
+    isolate(cluster, target)
+    kept = running_core().objects.copies.kept
+
+    @ftray.remote(**THERE, copies=4)
+    def items():
+        yield value() if ftray.get_runtime_context().get_node_id() == first_id else b"small"
+
+    cluster.add_node(resources=PLACES)
+    made = items.options(scheduling_strategy=NodeAffinitySchedulingStrategy(first_id, soft=True)).remote()
+    time.sleep(0.5)
+    assert len(kept) == 1
+    heal = isolate(cluster, runner)
+    assert [ftray.get(ref) for ref in made] == [b"small"]
+    cluster.kill_node(runner)
+    heal()
+    wait_until(lambda: not kept, LIMIT_S, "no copies")
 
 
 @pytest.mark.parametrize("is_local", [True, False])

@@ -29,6 +29,8 @@ class _Event(NamedTuple):
     message: Message | None
     """The held message; None stands for the end of the channel."""
     handle: Callable[[], None]
+    task: TaskRecord | None = None
+    """The task, if the message's values were to be copied when it arrived. It may have been cancelled since."""
 
 
 def _stored(task: TaskRecord, message: Message | None) -> Iterator[tuple[bytes, Location]]:
@@ -58,8 +60,9 @@ class CopiedResults:
 
     def hold(self, lease: Lease, message: Message, handle: Callable[[], None]) -> None:
         """Calls `handle` when the message's values have their copies, and the lease's earlier messages are handled."""
-        holds = self._held.add(lease, _Event(message, handle))
-        if (task := _copied_task(lease, message)) is not None:
+        task = _copied_task(lease, message)
+        holds = self._held.add(lease, _Event(message, handle, task))
+        if task is not None:
             for object_id, location in _stored(task, message):
                 if self._is_expected(task, object_id):
                     self._copies.keep_result(object_id, task.options.copies, location, holds.add())
@@ -80,8 +83,8 @@ class CopiedResults:
     def give_up(self, lease: Lease) -> None:
         """Drops what is held of a lease that is about to be declared lost."""
         for event in self._held.drop(lease):
-            if (task := _copied_task(lease, event.message)) is not None:
-                for object_id, location in _stored(task, event.message):
+            if event.task is not None:
+                for object_id, location in _stored(event.task, event.message):
                     self._store.free_unused(object_id, location)
 
     def _is_expected(self, task: TaskRecord, object_id: bytes) -> bool:
