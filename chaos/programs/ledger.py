@@ -191,4 +191,6 @@ class Ledger:
                 if may_not_open or self._expectations.may_lose_state(self._restarts[step.payer]):
                     errors.add(ACTOR_DIED)
                 errors.update([CRASHED] * self._may_give_up(step.payer))
+            elif isinstance(step, Transfer) and step.receipts == "keep" and faults.may_lose_all_copies:
+                errors.add(OWNER_DIED)  # A kept receipt stays with the former process's node and its record replica.
         return errors.union(*map(self._failures, self._deposits.values()))

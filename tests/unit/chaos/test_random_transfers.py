@@ -92,6 +92,15 @@ def test_an_account_may_die_only_with_both_replicas_of_its_state():
     assert problems() == ["missing"]
 
 
+def test_only_two_lost_nodes_may_lose_a_receipt_and_only_a_kept_one():
+    lost = Outcome(9, error="OwnerDiedError")
+    dropped = Transfer(4, "b1", (Payment(("b2",), 10),), background=True)
+    kept = replace(dropped, receipts="keep")
+    assert problems(lost, steps=(kept,), faults=TWO_DEATHS) == []
+    assert problems(lost, steps=(dropped,), faults=TWO_DEATHS) == ["OwnerDiedError"]
+    assert all(problems(lost, steps=(kept,), faults=faults) == ["OwnerDiedError"] for faults in SINGLE)
+
+
 def test_what_an_account_has_answered_stays_true():
     steps = (PAY, Inspect(8, "b2"))
     before = [(6, 20), (7, -10)]
