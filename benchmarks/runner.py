@@ -27,8 +27,9 @@ SOURCE = Path(__file__).resolve().parents[1]
 START_AND_STOP_S = 20.0
 """How long a child may outlast its system's budget."""
 LOG_TAIL_CHARS = 4_000
-ADDRESSES = ("FTRAY_ADDRESS", "RAY_ADDRESS")
-"""With these variables, `init` would join a cluster instead of starting a node."""
+NOT_INHERITED = ("FTRAY_ADDRESS", "RAY_ADDRESS", "COLUMNS")
+"""With an address, `init` would join a cluster instead of starting a node. With few columns, commands would wrap the
+cells for which a benchmark waits."""
 
 
 class BenchmarkError(FtrayError):
@@ -153,7 +154,7 @@ class Runner:
         return {
             # Generated data and Playwright's browsers are in the user's cache.
             "XDG_CACHE_HOME": os.path.expanduser("~/.cache"),
-            **{name: value for name, value in os.environ.items() if name not in ADDRESSES},
+            **{name: value for name, value in os.environ.items() if name not in NOT_INHERITED},
             **private_home(folder),
             **dict.fromkeys(("TMPDIR", "RAY_TMPDIR", "FTRAY_SESSION_ROOT"), folder),
             "PYTHONPATH": os.pathsep.join([str(source), *inherited_paths]),
