@@ -250,8 +250,7 @@ def test_the_held_item_of_an_attempt_that_lost_its_race_is_freed_when_its_node_d
 
     cluster.add_node(resources=PLACES)
     made = items.options(scheduling_strategy=NodeAffinitySchedulingStrategy(first_id, soft=True)).remote()
-    time.sleep(0.5)
-    assert len(kept) == 1
+    wait_until(lambda: kept and len(copy_hosts(cluster, next(iter(kept)))) == 3, LIMIT_S, "all copies but one")
     heal = isolate(cluster, runner)
     assert [ftray.get(ref) for ref in made] == [b"small"]
     cluster.kill_node(runner)
